@@ -78,7 +78,7 @@ def test_model_in_use_is_not_removed(running: RunningAgent):
     assert "in use" in result.stderr
 
 
-def test_bench_reports_measurements_prediction_and_memory(running: RunningAgent):
+def test_bench_reports_measurements_prediction_and_memory(running: RunningAgent, model_store: Path):
     asked = ["bench", MODEL, "--prompt", "40", "--output", "4", "--repeats", "2", "--json", "--api", running.url]
 
     result = meshinfer(*asked)
@@ -89,7 +89,8 @@ def test_bench_reports_measurements_prediction_and_memory(running: RunningAgent)
     assert all(len(summary["values"]) == 2 for summary in point["measured"].values())
     assert point["measured"].keys() >= point["predicted"].keys() >= {"ttft_seconds", "generated_tokens_per_second"}
     (node,) = report["nodes"]
-    assert 111 * 2**20 < node["peak_engine_bytes"] < node["peak_process_bytes"]
+    weights = (model_store / MODEL / "model.safetensors").stat().st_size
+    assert weights < node["peak_engine_bytes"] < node["peak_process_bytes"]
 
 
 def test_interrupted_bench_ends_its_own_agent(tmp_path: Path, model_store: Path):
