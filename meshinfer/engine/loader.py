@@ -187,7 +187,7 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
         with redirect_stdout(printed):
             trusts_code = is_trusted(directory)
             return load_model(
-                chosen, lazy=True, strict=strict, get_model_classes=_classes, trust_remote_code=trusts_code
+                chosen, lazy=True, strict=strict, get_model_classes=model_classes, trust_remote_code=trusts_code
             )
     except (ImportError, SyntaxError, NameError) as error:
         raise BadInput(
@@ -202,7 +202,7 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
         ) from error
 
 
-def _classes(config: dict[str, Any]) -> tuple[Any, Any]:
+def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     """mlx-lm's classes for a model and its arguments. One that was a GGUF file gets layers for blocks."""
     model_class, arguments_class = _get_classes(config)
     kinds, prefix = config.get(BLOCKS), _PREFIXES.get(str(config.get("model_type")), "")

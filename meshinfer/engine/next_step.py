@@ -1,5 +1,7 @@
 """Builds the graph of the next decode step while other stages compute the current one.
 
+This is for models whose steps cannot be captured (`captured_steps`).
+
 Python takes a quarter of a small stage's decode step to build its graph, and a stage waits most of the time for the
 others. The next step is nearly always the same with one more token, so its graph is built from inputs whose content
 comes later:

@@ -26,6 +26,7 @@ from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.engine.activations import decode_activations
 from meshinfer.engine.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.cache_table import CacheTable, Entry, cut_entry
+from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.draft_model import DraftModel
 from meshinfer.engine.loader import LoadedSeat
 from meshinfer.engine.next_step import NextStep
@@ -84,6 +85,8 @@ class Stepper:
         # On a GPU, MLX computes a step while Python builds the next one, and the CPU may not reach an array's memory.
         # In a tensor group, sums over all ranks are computed while the graph is built.
         self._builds_ahead = mx.default_device().type == mx.DeviceType.cpu and seat.group is None
+        self._captured = CapturedSteps(stage)
+        self._captured.is_enabled &= seat.group is None
 
     @property
     def sessions(self) -> SessionTable:
@@ -168,27 +171,12 @@ class Stepper:
             trace = self.sessions.running(number)
             if trace is not None and position != len(trace.tokens):
                 raise ProtocolError(f"session {number} at {position} tokens", expected=f"{len(trace.tokens)}")
-        if prepared and not prepared.fill(tokens, carried):
-            prepared.undo()
-            prepared, self._builds_ahead = None, False
         self._is_in_step = True
         try:
-            outputs: Any = prepared.outputs if prepared else self.stage(tokens, carried, cache)
+            outputs = self._run_layers(control, tokens, carried, cache, prepared)
         except BadInput as error:
             self._is_in_step = False
             raise ProtocolError(str(error)) from error
-        state = prepared.state if prepared else self.stage.state_arrays(cache)
-        if not self._leads:
-            outputs = None
-            mx.eval(state)
-        elif prepared or not self.stage.is_last:
-            mx.eval(outputs, state)
-        elif control.samples:
-            outputs = outputs[:, -1, :] if length == 1 else outputs[0]
-            mx.eval(outputs, state)
-        else:  # logits of a prompt chunk are not needed; leaving them lazy saves the LM head, the largest matrix
-            outputs = None
-            mx.eval(state)
         self._is_in_step = False
         self.caches.ran(control.cache, numbers, length)
         self._decodes.pop(control.cache, None)
@@ -200,6 +188,30 @@ class Stepper:
             mx.clear_cache()
         return outputs
 
+    def _run_layers(
+        self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any, prepared: NextStep | None
+    ) -> Any:
+        """Compute a step: by a captured graph, by one that was built ahead, or by a new one."""
+        decodes = control.samples and tokens.shape[1] == 1
+        if not decodes:
+            self._captured.drop(control.cache)
+        elif (results := self._captured.run(control.cache, tokens, carried, cache)) is not None:
+            return results
+        if prepared:
+            if prepared.fill(tokens, carried):
+                mx.eval(prepared.outputs, prepared.state)
+                return prepared.outputs
+            prepared.undo()
+            self._builds_ahead = False
+        outputs: Any = self.stage(tokens, carried, cache)
+        # Logits of a prompt chunk are not needed; leaving them lazy saves the LM head, the largest matrix.
+        if not self._leads or (self.stage.is_last and not control.samples):
+            outputs = None
+        elif self.stage.is_last:
+            outputs = outputs[:, -1, :] if decodes else outputs[0]
+        mx.eval(outputs, self.stage.state_arrays(cache))
+        return outputs
+
     def record(self) -> None:
         """Update the traces after a step. This can wait until its results are sent."""
         if self._unrecorded:
@@ -208,7 +220,7 @@ class Stepper:
 
     def build_ahead(self) -> None:
         """Prepare for the expected decode step, when there is nothing else to do."""
-        if self._builds_ahead and self._decodes and not self._next:
+        if self._builds_ahead and self._decodes and not self._next and not self._captured.is_enabled:
             number, sessions = next(iter(self._decodes.items()))
             self._next = NextStep(self.stage, self.caches.cache_for(number, sessions, 1), len(sessions))
 
@@ -308,6 +320,7 @@ class Stepper:
         """The pipeline is broken: free all caches except those that a reopened session can use."""
         self._take_next()
         self._decodes.clear()
+        self._captured.clear()
         if self._is_in_step:  # some layers' caches have the tokens of the step, and others do not
             self._is_in_step = False
             self.caches.clear()
@@ -319,6 +332,7 @@ class Stepper:
         self._is_in_step = False
         self._next = None
         self._decodes.clear()
+        self._captured.clear()
         self.caches.clear()
         self._unrecorded = None
         self._sessions = SessionTable(self._max_rows, self._context_tokens)
@@ -328,6 +342,7 @@ class Stepper:
         """Apply the step's changes to sessions and caches. Each row of the step has `length` tokens."""
         if control.operations:
             self._decodes.clear()
+            self._captured.clear()
         ended = self.sessions.end(control.ended)
         self.sessions.begin(control.started)
         for number, _, _ in control.rows:

@@ -125,19 +125,24 @@ def _meshinfer(model: Path, context: int) -> dict[str, float]:
 
     platform = prepare_process(build=True)
     import mlx.core as mx
+    import numpy as np
 
+    from meshinfer.engine.captured_steps import CapturedSteps
     from meshinfer.engine.loader import load_seat
 
     seat = load_seat(model, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights)
 
     def reader() -> Callable[[list[int], bool], int]:
         cache = [entry.merge([entry]) for entry in seat.stage.make_cache()]
+        captured = CapturedSteps(seat.stage)
 
         def read(tokens: list[int], samples: bool) -> int:
-            logits: Any = seat.stage(mx.array([tokens]), (), cache)
-            likeliest: Any = mx.argmax(logits[:, -1], -1)
-            mx.eval(likeliest if samples else (), seat.stage.state_arrays(cache))
-            return likeliest.item() if samples else 0
+            ids = mx.array([tokens])
+            logits: Any = captured.run(1, ids, (), cache) if len(tokens) == 1 else None
+            if logits is None:
+                logits = seat.stage(ids, (), cache)[:, -1]
+                mx.eval(logits if samples else (), seat.stage.state_arrays(cache))
+            return int(np.asarray(logits).argmax()) if samples else 0
 
         return read
 
@@ -147,15 +152,17 @@ def _meshinfer(model: Path, context: int) -> dict[str, float]:
 
 def _mlx_lm(model: Path, context: int, *, kernels: bool) -> dict[str, float]:
     if kernels:
-        from meshinfer.engine.cpu.library import use_kernels
+        from meshinfer.engine.platform import prepare_process
 
-        use_kernels(build=True)
+        prepare_process(build=True)
     import mlx.core as mx
     from mlx_lm.models.cache import make_prompt_cache
     from mlx_lm.utils import load_model
 
+    from meshinfer.engine.loader import model_classes
+
     mx.disable_compile()
-    loaded, config = load_model(model)
+    loaded, config = load_model(model, get_model_classes=model_classes)  # mlx-lm has no layers for GGUF's blocks
     if kernels:
         from meshinfer.engine.cpu.float32 import compute_in_float32
 

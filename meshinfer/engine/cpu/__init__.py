@@ -13,6 +13,7 @@ MLX's function of the same name.
 | `threads.h` | the thread pool |
 | `operation.h` | an operation as MLX schedules it |
 | `products.cpp`, `fast.cpp`, `blas.cpp`, `tasks.cpp` | the functions of MLX that are replaced |
+| `capture.cpp`, `captured_graph.py` | running the operations of a graph again, on new inputs |
 | `build.py` | compiles the library for this processor, once |
 | `library.py` | loads it |
 | `float32.py` | float32 activations over weights as they are stored |

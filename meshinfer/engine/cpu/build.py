@@ -30,7 +30,7 @@ import filelock
 import platformdirs
 
 HERE = Path(__file__).parent
-UNITS = ("products", "fast", "blas", "tasks")
+UNITS = ("products", "fast", "capture", "blas", "tasks")
 FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
 """With -O2 the kernels take twice as long."""
 COMPILE_SECONDS = 600.0

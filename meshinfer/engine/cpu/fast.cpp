@@ -1,5 +1,6 @@
 // MLX's fused operations: attention, RMS norm and rotary positions.
 #include "attention.h"
+#include "capture.h"
 #include "elementwise.h"
 #include "operation.h"
 #include "threads.h"
@@ -8,12 +9,13 @@ using namespace kernels;
 
 namespace {
 
-// Attention of all heads and sequences. `in`: queries, keys, values, then a mask and sinks where there are any.
+// Attention of all heads and sequences. `in`: queries, keys, values, then those that exist of: a mask, the index of the
+// last key, sinks.
 std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out, float scale, bool causal, bool masked,
-                                bool sunk) {
+                                bool bounded, bool sunk) {
   const mx::array &q = in[0], &k = in[1], &v = in[2];
   const int batch = q.shape(0), heads = q.shape(1), length = q.shape(2), depth = q.shape(3);
-  const int kept = k.shape(1), count = k.shape(2), width = v.shape(3), repeats = heads / kept;
+  const int kept = k.shape(1), capacity = k.shape(2), width = v.shape(3), repeats = heads / kept;
   struct Side {
     const char* data;
     Format format;
@@ -31,7 +33,9 @@ std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out
   int64_t step[4] = {};
   if (masked) for (int i = 0; i < 4; ++i) step[i] = in[3].strides()[i] * (is_bool ? 1 : 4);
   const float* const sinks = sunk ? in.back().data<float>() : nullptr;
+  const int* const last = bounded ? in[3 + masked].data<int>() : nullptr;
   return [=, rows = Rows(q), result = Result(out)] {
+    const int count = last ? *last + 1 : capacity;
     std::vector<float> wide;
     float* const to = result.begin(wide);
     const int all = repeats * length;  // the queries of one key-value head
@@ -153,9 +157,12 @@ array scaled_dot_product_attention(const array& q, const array& k, const array& 
     const array wide = mask->dtype() == bool_ ? *mask : astype(*mask, float32, s);
     in.push_back(broadcast_to(wide, {q.shape(0), q.shape(1), q.shape(2), k.shape(2)}, s));
   }
+  const auto last = last_token_of(k, v);
+  const bool bounded = last.has_value();
+  if (bounded) in.push_back(*last);
   if (sunk) in.push_back(contiguous(astype(*sinks, float32, s), false, s));
   return Operation::make("Attention", s, shape, type, std::move(in), [=](const std::vector<array>& in, array& out) {
-    return attention(in, out, scale, causal, masked, sunk);
+    return attention(in, out, scale, causal, masked, bounded, sunk);
   });
 }
 

@@ -2,6 +2,7 @@
 #pragma once
 #include <dlfcn.h>
 
+#include <cstring>
 #include <functional>
 #include <optional>
 #include <stdexcept>
@@ -46,6 +47,10 @@ inline Format format_of(const mx::array& a) {
 // True where our kernels can compute: floats on the CPU, outside of a function that MLX traces.
 inline bool is_ours(const mx::array& a, mx::Stream s) {
   return s.device == mx::Device::cpu && is_float(a) && a.size() > 0 && a.ndim() > 0 && !a.is_tracer();
+}
+
+inline bool is_unevaluated(const mx::array& a, const char* primitive) {
+  return a.has_primitive() && a.status() == mx::array::unscheduled && !std::strcmp(a.primitive().name(), primitive);
 }
 
 // An operation that MLX schedules like its own. MLX calls `prepare` when inputs and output have memory, and schedules the

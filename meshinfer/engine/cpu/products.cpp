@@ -199,10 +199,6 @@ class Linear : public mx::Primitive {
   size_t index_;
 };
 
-bool is_unevaluated(const array& a, const char* primitive) {
-  return a.has_primitive() && a.status() == array::unscheduled && !std::strcmp(a.primitive().name(), primitive);
-}
-
 // True for a matrix, or a stack of them, that is another array's transpose and not computed yet.
 bool is_transpose(const array& a) {
   if (!is_unevaluated(a, "Transpose")) return false;

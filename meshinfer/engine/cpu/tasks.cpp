@@ -4,6 +4,7 @@
 #include <atomic>
 #include <exception>
 
+#include "capture.h"
 #include "mlx/event.h"
 #include "mlx/scheduler.h"
 #include "operation.h"
@@ -22,6 +23,7 @@ void Scheduler::enqueue(Stream s, std::function<void()> task) {
   static const auto mlx = (Enqueue)kernels::symbol_of_mlx(
       "_ZN3mlx4core9scheduler9Scheduler7enqueueENS0_6StreamESt8functionIFvvEE");
   if (s.device != Device::cpu) return mlx(this, s, std::move(task));
+  if (kernels::capture_task(task)) return;
   try {
     task();
   } catch (...) {  // MLX keeps a task's error until somebody waits for its stream

@@ -1,0 +1,173 @@
+// Captures the tasks of one evaluation and runs them again, as CUDA graphs do on a GPU. `captured_graph.py` is the caller.
+//
+// MLX evaluates an operation in two parts: it allocates the result, then it schedules a task that reads and writes fixed
+// addresses. So while all arrays of a graph stay allocated, its tasks can run again on new content of the inputs.
+#include "capture.h"
+
+#include <string_view>
+#include <unordered_set>
+#include <utility>
+
+#include "mlx/transforms.h"
+
+namespace {
+
+using namespace kernels;
+using mx::array;
+
+// MLX's primitives that tests/engine/test_captured_steps.py has run again. Others, such as random numbers, may be wrong.
+const std::unordered_set<std::string_view> REPEATABLE = {
+    "Abs", "Add", "Arange", "ArgPartition", "ArgReduce", "AsType", "BitwiseAnd", "Broadcast", "Concatenate",
+    "Contiguous", "Divide", "Erf", "ExpandDims", "Expm1", "Floor", "Gather", "GatherAxis", "Greater", "GreaterEqual",
+    "LeftShift", "LessEqual", "Log", "LogAddExp", "Matmul", "Max", "Maximum", "Minimum", "Multiply", "Negative",
+    "Power", "Reshape", "RightShift", "Rsqrt", "ScatterAxis", "Select", "Sigmoid", "Slice", "Softmax", "Split",
+    "Square", "Squeeze", "StopGradient", "Subtract", "Sum", "Tanh", "Transpose"};
+
+// Writes one token into a cache [rows, heads, capacity, width], in place. Inputs: cache, token, index.
+class WriteToken : public mx::UnaryPrimitive {
+ public:
+  using mx::UnaryPrimitive::UnaryPrimitive;
+
+  void eval_cpu(const std::vector<array>& in, array& out) override {
+    out.copy_shared_buffer(in[0]);
+    mx::cpu::get_command_encoder(stream()).dispatch(
+        [cache = out.data<float>(), capacity = out.shape(2), token = Rows(in[1]), index = in[2].data<int>()] {
+          if (*index < 0 || *index >= capacity) throw std::out_of_range("the token is outside its cache");
+          for (int64_t head = 0; head < token.count; ++head) {
+            float* const to = cache + (head * capacity + *index) * token.length;
+            if (const float* from = token.read(head, to); from != to) std::copy_n(from, token.length, to);
+          }
+        });
+  }
+  void eval_gpu(const std::vector<array>&, array&) override { throw std::runtime_error("this operation runs on the CPU only"); }
+  const char* name() const override { return "WriteToken"; }
+};
+
+struct Capture {
+  enum { building, awaiting_eval, collecting } phase = building;
+  std::string error;
+  std::vector<std::function<void()>> tasks;
+  // Owners of the memory that the tasks use. MLX never overwrites an input that has a second owner.
+  std::vector<array> arrays;
+  std::vector<std::shared_ptr<mx::Primitive>> primitives;
+
+  void run() const {
+    for (auto task : tasks) task();  // a copy: some tasks, such as softmax, advance the pointers that they hold
+  }
+};
+
+thread_local Capture* current = nullptr;
+
+bool is_lazy(const array& a) { return a.status() == array::unscheduled; }
+
+// All arrays that the outputs depend on, each after its inputs.
+std::vector<array> sorted_graph(const std::vector<array>& outputs) {
+  std::vector<array> sorted;
+  std::unordered_set<std::uintptr_t> seen;
+  std::vector<std::pair<array, size_t>> path;
+  for (const array& output : outputs) {
+    if (seen.insert(output.id()).second) path.emplace_back(output, 0);
+    while (!path.empty()) {
+      auto& [a, visited] = path.back();
+      if (is_lazy(a) && visited < a.inputs().size()) {
+        const array input = a.inputs()[visited++];
+        if (seen.insert(input.id()).second) path.emplace_back(input, 0);
+      } else {
+        sorted.push_back(a), path.pop_back();
+      }
+    }
+  }
+  return sorted;
+}
+
+// Why the operation that computes `a` cannot be captured; empty if it can.
+std::string refusal(const array& a) {
+  const std::string_view name = a.primitive().name();
+  const bool is_own = dynamic_cast<const Operation*>(&a.primitive()) || name == "Linear" || name == "WriteToken";
+  if (!is_own && !REPEATABLE.contains(name)) return "it uses " + std::string(name);
+  if (name == "Attention" && last_token_of(a.inputs()[1], a.inputs()[2])) return "";
+  for (const array& input : a.inputs())
+    if (is_unevaluated(input, "WriteToken")) return std::string(name) + " would read a cache beyond its last token";
+  return "";
+}
+
+void evaluate(Capture& capture, const std::vector<array>& outputs) {
+  std::vector<array> graph = sorted_graph(outputs);
+  for (const array& a : graph)
+    if (capture.error.empty() && is_lazy(a)) capture.error = refusal(a);
+  if (!capture.error.empty()) return;
+  capture.phase = Capture::collecting;
+  for (array& a : graph) {
+    if (!is_lazy(a)) {
+      capture.arrays.push_back(a);
+      continue;
+    }
+    std::vector<array> results = a.outputs();
+    a.primitive().eval_cpu(a.inputs(), results);
+    capture.primitives.push_back(a.primitive_ptr());
+    for (array& temporary : std::exchange(mx::cpu::get_command_encoder(a.primitive().stream()).temporaries(), {}))
+      capture.arrays.push_back(temporary);
+    for (array& result : results) result.set_status(array::available), capture.arrays.push_back(result);
+    a.detach();
+  }
+  capture.run();
+}
+
+}  // namespace
+
+bool kernels::capture_task(std::function<void()>& task) {
+  if (!current) return false;
+  if (current->phase != Capture::collecting) {
+    current->error = "it reads results while its graph is built";
+    return false;
+  }
+  // `CommandEncoder::dispatch` wraps computations in std::bind. Its other tasks count finished ones, and must run once.
+  if (!std::string_view(task.target_type().name()).starts_with("St5_Bind")) return false;
+  current->tasks.push_back(std::move(task));
+  return true;
+}
+
+std::optional<array> kernels::last_token_of(const array& keys, const array& values) {
+  if (!is_unevaluated(keys, "WriteToken") || !is_unevaluated(values, "WriteToken")) return std::nullopt;
+  return keys.inputs()[2];
+}
+
+namespace mlx::core {
+
+array slice_update(const array& cache, const array& token, const array& index, std::vector<int> axes, StreamOrDevice device) {
+  if (current && axes == std::vector{2} && index.dtype() == int32 && index.size() == 1 && !is_lazy(cache) &&
+      cache.ndim() == 4 && cache.dtype() == float32 && cache.flags().row_contiguous && is_float(token) &&
+      token.shape() == Shape{cache.shape(0), cache.shape(1), 1, cache.shape(3)})
+    return array(cache.shape(), float32, std::make_shared<WriteToken>(to_stream(device)), {cache, token, index});
+  using Update = array (*)(const array&, const array&, const array&, std::vector<int>, StreamOrDevice);
+  static const auto mlx = original((Update)&slice_update);
+  return mlx(cache, token, index, std::move(axes), device);
+}
+
+void eval(std::vector<array> outputs) {
+  if (current && current->phase == Capture::awaiting_eval) return evaluate(*current, outputs);
+  static const auto mlx = original((void (*)(std::vector<array>))&eval);
+  mlx(std::move(outputs));
+}
+
+}  // namespace mlx::core
+
+// For Python, by ctypes, which cannot pass arrays: they come through `eval`. Returned texts are errors, or empty.
+extern "C" {
+
+void* meshinfer_capture_begin() { return current = new Capture; }
+void meshinfer_capture_next_eval() { current->phase = Capture::awaiting_eval; }
+const char* meshinfer_capture_end() { return std::exchange(current, nullptr)->error.c_str(); }
+void meshinfer_capture_free(void* capture) { delete (Capture*)capture; }
+
+const char* meshinfer_capture_run(void* handle) {
+  Capture& capture = *(Capture*)handle;
+  try {
+    capture.run();
+  } catch (const std::exception& error) {
+    capture.error = error.what();
+  }
+  return capture.error.c_str();
+}
+
+}

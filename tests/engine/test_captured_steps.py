@@ -1,0 +1,146 @@
+"""Captured decode steps give the same bits as usual ones."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+
+import mlx.core as mx
+import numpy as np
+import pytest
+from every_model import SKIPPED, model_types, write_weights
+from local_pipeline import LocalPipeline, steppers
+from mlx_lm.models.cache import BatchKVCache
+from tiny_models import make_model
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.captured_steps import CapturedSteps
+from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures
+from meshinfer.engine.loader import load_seat
+from meshinfer.engine.stage import Stage
+
+pytestmark = pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels")
+
+
+def usual_step(stage, tokens, carried, cache):
+    outputs = stage(tokens, carried, cache)
+    outputs = outputs[:, -1, :] if stage.is_last else outputs
+    mx.eval(outputs, stage.state_arrays(cache))
+    return outputs
+
+
+def inputs(stage, rows, length):
+    carried = [mx.random.normal(spec.shape) for spec in stage.carried_shapes(rows, length)]
+    return mx.random.randint(0, 90, (rows, length)), carried
+
+
+def batch_after_prompts(stage, lengths):
+    singles = [stage.make_cache() for _ in lengths]
+    for cache, length in zip(singles, lengths, strict=True):
+        usual_step(stage, *inputs(stage, 1, length), cache)
+    merged = {id(same[0]): same[0].merge(list(same)) for same in zip(*singles, strict=True)}
+    return [merged[id(entry)] for entry in singles[0]]
+
+
+def compare(stage, lengths=(3, 9), steps=6) -> list[bool]:
+    """Run the same steps with and without captures, and return which were captured."""
+    mx.random.seed(1)
+    cache = batch_after_prompts(stage, lengths)
+    reference, captured = copy.deepcopy(cache), CapturedSteps(stage)
+    were_captured, pairs = [], []
+    for _ in range(steps):
+        step = inputs(stage, len(lengths), 1)
+        outputs = captured.run(1, *step, cache)
+        were_captured.append(outputs is not None)
+        outputs = usual_step(stage, *step, cache) if outputs is None else outputs
+        pairs.append((outputs, usual_step(stage, *step, reference)))
+    pairs.append((stage.state_arrays(cache), stage.state_arrays(reference)))
+    for ours, expected in pairs:  # at the end, so that a step that overwrites earlier outputs fails
+        for one, other in zip(ours, expected, strict=True):
+            np.testing.assert_array_equal(one, other)
+    return were_captured
+
+
+@pytest.mark.parametrize("name", ["llama", "qwen3", "qwen3_moe"])
+@pytest.mark.parametrize("layers", [(0, 2), (2, 3), (3, 5)])
+def test_steps_after_the_first_are_captured(name, layers):
+    assert compare(Stage(make_model(name), *layers)) == [False] + [True] * 5
+
+
+@pytest.mark.parametrize(("growth", "expected"), [(3, [False, True, True] * 2), (1, [False] * 6)])
+def test_full_caches_grow_in_a_usual_step(monkeypatch, growth, expected):
+    monkeypatch.setattr(BatchKVCache, "step", growth)
+    assert compare(Stage(make_model("llama"), 0, 5), lengths=[4]) == expected
+
+
+@pytest.mark.parametrize("name", ["llama-sliding", "mamba2", "deepseek_v3"])
+def test_other_caches_and_own_attention_take_usual_steps(name):
+    assert not any(compare(Stage(make_model(name), 0, 5)))
+
+
+def test_a_cache_that_shares_memory_with_the_batch_is_unchanged():
+    stage = Stage(make_model("llama"), 0, 5)
+    cache, captured = batch_after_prompts(stage, [9]), CapturedSteps(stage)
+    shared = copy.copy(cache[0].keys)
+    before = np.array(shared)
+    for own in cache:
+        own.trim(5)
+    for _ in range(4):
+        step = inputs(stage, 1, 1)
+        if captured.run(1, *step, cache) is None:
+            usual_step(stage, *step, cache)
+    assert captured.is_enabled
+    np.testing.assert_array_equal(shared, before)
+
+
+def test_seats_run_captured_steps(monkeypatch):
+    runs, run = [], CapturedGraph.run
+    monkeypatch.setattr(CapturedGraph, "run", lambda graph: runs.append(run(graph)))
+    LocalPipeline(steppers("llama", [2])).run(8)
+    assert runs
+
+
+def test_a_graph_that_depends_on_results_is_refused():
+    x = mx.array([1.0])
+    with pytest.raises(CannotCapture, match="reads results"):
+        CapturedGraph(lambda: [x + (x * 2).item()])
+    assert (x + 1).item() == 2
+
+
+def test_an_untested_operation_is_refused():
+    with pytest.raises(CannotCapture, match="RandomBits"):
+        CapturedGraph(lambda: [mx.random.split(mx.random.key(0))])
+
+
+def test_a_token_outside_the_cache_is_an_error():
+    cache, index = mx.array(np.zeros((1, 1, 2, 4), np.float32)), mx.array([1])
+    graph = CapturedGraph(lambda: [mx.slice_update(cache, mx.array([[[[1.0] * 4]]]), index, axes=(2,))])
+    np.asarray(index)[0] = 2
+    with pytest.raises(RuntimeError, match="outside its cache"):
+        graph.run()
+
+
+def test_a_dropped_graph_frees_its_arrays():
+    x = mx.array(np.ones(2**18, np.float32))
+    before = mx.get_active_memory()
+    graph = CapturedGraph(lambda: [x + x])
+    assert mx.get_active_memory() >= before + x.nbytes
+    del graph
+    assert mx.get_active_memory() <= before
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_every_model_type_has_the_same_bits(tmp_path):
+    captured = set()
+    for name, bits in itertools.product(sorted({*model_types()} - {*SKIPPED}), (0, 3, 4)):
+        settings = {"quantization": {"group_size": 32, "bits": bits}} if bits else {}
+        try:
+            write_weights(tmp_path, name, **settings)
+            stage = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True).stage
+        except (MeshinferError, RuntimeError, SystemExit, TypeError, ValueError):
+            continue  # does not load (test_every_model.py), or MLX cannot quantise it
+        for lengths in ([5], range(1, 20)) if stage.structure.batches else ():
+            if any(compare(stage, lengths)):
+                captured.add((name, bits))
+    assert captured >= {*itertools.product(("llama", "qwen2", "qwen3", "phi3", "mixtral"), (0, 3, 4))}
