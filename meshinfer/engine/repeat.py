@@ -39,7 +39,9 @@ class Times:
         return cls(middle, width / 2 / middle, len(ordered))
 
 
-def repeat(run: Callable[[], object], allowed_seconds: float, *, now: Clock, timer: Clock) -> Times:
+def repeat(
+    run: Callable[[], object], allowed_seconds: float, *, now: Clock, timer: Clock, least_seconds: float = 0.0
+) -> Times:
     """Time `run` until it is steady, at least once. No run starts that would probably end too late.
 
     Args:
@@ -48,19 +50,20 @@ def repeat(run: Callable[[], object], allowed_seconds: float, *, now: Clock, tim
         allowed_seconds: limit for all runs together, on `now`.
         now: wall-clock time.
         timer: the clock that measures. It can be CPU time, which does not depend on other processes.
+        least_seconds: it goes on for this long, however steady and however many the runs are.
     """
     begin = now()
     seconds = [_timed(run, timer)]
     longest = now() - begin
     warmed_up = False
-    while now() - begin + longest <= allowed_seconds and len(seconds) < MOST_RUNS:
+    while now() - begin + longest <= allowed_seconds:
         before = now()
         seconds.append(_timed(run, timer))
         longest = max(longest if warmed_up else 0.0, now() - before)
         if not warmed_up:
             del seconds[0]
             warmed_up = True
-        if len(seconds) >= LEAST_RUNS and Times.of(seconds).spread <= STEADY_SPREAD:
+        if before - begin >= least_seconds and (len(seconds) >= MOST_RUNS or Times.of(seconds).spread <= STEADY_SPREAD):
             break
     return Times.of(seconds)
 

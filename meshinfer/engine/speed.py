@@ -33,6 +33,7 @@ from mlx.utils import tree_map_with_path
 from mlx_lm.models.llama import Model, ModelArgs
 
 from meshinfer.engine.block_layers import use_blocks
+from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.cpu.float32 import compute_in_float32
 from meshinfer.engine.cpu.library import resumer
 from meshinfer.engine.loader import parameters_of
@@ -50,6 +51,8 @@ WORKING_SET_BYTES = 64 * 2**20
 """Weights that the decode run reads, always in the same order, so that a smaller processor cache never holds them when
 they are needed again. Laptops have 8 to 48 MB. Raising this makes each run longer (now 0.1 s, with 4-bit weights on one
 CPU core)."""
+STREAM_SECONDS = 1.0
+"""Duration of that run, if time allows. Four steady steps can be 30 % off on a shared or throttled processor."""
 MOST_LAYERS = 64
 CHUNK_TOKENS = 256
 """Length of the long prefill chunk. The usual chunk of 512 tokens gives 3 % more FLOP/s and takes twice the time
@@ -135,7 +138,7 @@ class _Probe:
     def _overheads(self, allowed_seconds: float) -> tuple[float, float]:
         """Seconds per step and seconds per layer that do not depend on the layers' size."""
         few, many = (
-            self._repeat(_stage(self._packing, NARROW, layers, self._dtype, self._platform).decode, allowed_seconds / 2)
+            self._steps(_stage(self._packing, NARROW, layers, self._dtype, self._platform), allowed_seconds / 2)
             for layers in NARROW_LAYERS
         )
         layer = max(0.0, many.median - few.median) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
@@ -147,15 +150,15 @@ class _Probe:
         one = _stage(self._packing, self._shape, 1, self._dtype, self._platform)
         layers = min(MOST_LAYERS, -(-WORKING_SET_BYTES // one.layer_bytes))
         stage = _stage(self._packing, self._shape, layers, self._dtype, self._platform)
-        empty = self._repeat(stage.decode, 0.4 * (end - self._now()))
+        empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
         step = empty.median
         stage.reset(rows=2)
-        second = self._repeat(stage.decode, 0.5 * (end - self._now())).median - step
+        second = self._steps(stage, 0.5 * (end - self._now())).median - step
         stream = layers * stage.layer_bytes / max(step - layers * layer_overhead, _LEAST_SHARE_LEFT * step)
         few = min(layers, -(-WORKING_SET_BYTES // stage.context_bytes))
         stage.keep_layers(few)
         stage.fill_context()
-        full = self._repeat(stage.decode, end - self._now()).median
+        full = self._steps(stage, end - self._now()).median
         longer = full - step * few / layers
         cache = few * stage.context_bytes / longer if longer > _NOISE_SHARE * full else 0.0
         return empty, stream, cache, layers * stage.layer_bytes / second if second > _NOISE_SHARE * step else 0.0
@@ -201,8 +204,15 @@ class _Probe:
         inputs = [SampleInput(Sampling(seed=0, temperature=0.0), index=0)]
         return self._repeat(lambda: sample_tokens(logits, inputs), allowed_seconds).median
 
-    def _repeat(self, run: Callable[[], object], allowed_seconds: float) -> Times:
-        return repeat(run, max(0.0, allowed_seconds), now=self._now, timer=self._timer)
+    def _steps(self, stage: _RandomStage, allowed_seconds: float, least_seconds: float = 0.0) -> Times:
+        """Times of decode steps. The first two are slower where steps are captured; `repeat` leaves out one."""
+        begin = self._now()
+        if stage.captured.is_enabled:
+            stage.decode()
+        return self._repeat(stage.decode, allowed_seconds - (self._now() - begin), least_seconds)
+
+    def _repeat(self, run: Callable[[], object], allowed_seconds: float, least_seconds: float = 0.0) -> Times:
+        return repeat(run, max(0.0, allowed_seconds), now=self._now, timer=self._timer, least_seconds=least_seconds)
 
 
 def _timed(run: Callable[[], object], timer: Clock) -> float:
@@ -224,12 +234,14 @@ class _RandomStage:
     dtype: mx.Dtype
     """Type of keys and values."""
     cache: list[Any]
+    captured: CapturedSteps
     rows: int = 1
 
     def decode(self) -> None:
         """Run one decode step, as `engine.stepping` does. The context grows by one token."""
         tokens = mx.zeros((self.rows, 1), mx.int32)
-        mx.eval(self.stage(tokens, (), self.cache), self.stage.state_arrays(self.cache))
+        if self.captured.run(1, tokens, (), self.cache) is None:
+            mx.eval(self.stage(tokens, (), self.cache), self.stage.state_arrays(self.cache))
 
     def prefill(self, tokens: int) -> None:
         """Run the first prefill chunk of a prompt."""
@@ -239,6 +251,7 @@ class _RandomStage:
     def reset(self, rows: int) -> None:
         """Use new caches for `rows` sessions without context."""
         self.rows, self.cache = rows, _batch_cache(self.stage, rows)
+        self.captured = CapturedSteps(self.stage)
 
     def keep_layers(self, layers: int) -> None:
         """From now on run only the first `layers` layers, for one session."""
@@ -301,12 +314,14 @@ def _stage(
     stage = Stage(model, 0, layers)
     layer_bytes = sum(array.nbytes for name, array in parameters_of(model).items() if ".layers.0." in name)
     cached = mx.float32 if platform.computes_float32 else dtype
-    return _RandomStage(stage, layer_bytes, shape, cached, _batch_cache(stage))
+    return _RandomStage(stage, layer_bytes, shape, cached, _batch_cache(stage), CapturedSteps(stage))
 
 
 def _batch_cache(stage: Stage, rows: int = 1) -> list[Any]:
-    """Empty batch caches, as a seat uses them."""
-    return [entry.merge([entry] * rows) for entry in stage.make_cache()]
+    """Empty batch caches, as a seat uses them: other stages' layers share those of this one."""
+    single = stage.make_cache()
+    merged = {id(entry): entry.merge([entry] * rows) for entry in single}
+    return [merged[id(entry)] for entry in single]
 
 
 def _fill(module: nn.Module) -> None:

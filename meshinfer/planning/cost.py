@@ -316,8 +316,9 @@ def all_reduces_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> floa
     return begins + 2 * (stage.end - stage.start) * one
 
 
-SUM_SECONDS = 1e-4
-"""For a sum, the engine has to finish all that it has begun. On a CPU that adds 4 to 6 ms to a step with 44 sums."""
+SUM_SECONDS = 1.8e-4
+"""For a sum, the engine has to finish all that it has begun. On a CPU that adds 4 to 6 ms to a step with 44 sums. Ranks also
+build the graph of every step, which a single node does not: 0.08 ms for each sum, or half a layer."""
 SUM_WITH_GPU_SECONDS = 5e-4
 """The same with a GPU, from which the results have to be fetched, too. It was not measured. Lowering it lets groups of fast GPUs
 be chosen that may be slower than one of them."""

@@ -16,6 +16,7 @@ from tiny_models import write_model
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
+from meshinfer.engine.cpu.captured_graph import has_captures
 from meshinfer.engine.describe import describe_model
 from meshinfer.engine.loader import parameters_of
 from meshinfer.engine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
@@ -48,6 +49,14 @@ def test_cpu_has_row_and_pass_rates_for_quantised_weights() -> None:
     speed = measured.speed
     assert 0 < speed.row_bytes_per_second < 4 * speed.stream_bytes_per_second
     assert 0 < speed.pass_bytes_per_second < 2 * speed.stream_bytes_per_second
+
+
+@pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels")
+@pytest.mark.parametrize("kind", ["bfloat16", "q4g64", "q4_k"])
+def test_measured_steps_are_captured_as_in_a_seat(kind: str) -> None:
+    stage = _stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
+    stage.decode()
+    assert stage.captured.run(1, mx.array([[0]]), (), stage.cache) is not None
 
 
 def test_time_is_shared_among_kinds() -> None:

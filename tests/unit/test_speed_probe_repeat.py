@@ -73,3 +73,8 @@ def test_the_order_of_runs_does_not_matter(seconds: list[float], random) -> None
     shuffled = list(seconds)
     random.shuffle(shuffled)
     assert Times.of(shuffled) == Times.of(seconds)
+
+
+def test_a_least_duration_outlasts_a_steady_but_slow_beginning() -> None:
+    machine = Machine([2.0] * 10 + [1.0] * 90)
+    assert repeat(machine.run, 100, now=machine.now, timer=machine.now, least_seconds=60).median == 1.0
