@@ -37,7 +37,17 @@ class CapturedSteps:
         self._steps: dict[int, _CapturedStep | None] = {}
         """None: the latest step of this batch was a usual one."""
         # A repository's own code may take the capacity of a cache for its length. mlx-lm's models are tested.
-        self.is_enabled = has_captures() and type(stage.model).__module__.startswith("mlx_lm.models.")
+        self._is_enabled = has_captures() and type(stage.model).__module__.startswith("mlx_lm.models.")
+        self._refused: set[int] = set()
+        """Numbers of rows whose steps cannot be captured. A model may use other operations for larger batches."""
+
+    def can_capture(self, rows: int) -> bool:
+        """False once it is known that steps of this many rows always run as usual."""
+        return self._is_enabled and rows not in self._refused
+
+    def disable(self) -> None:
+        self._is_enabled = False
+        self.clear()
 
     def run(self, batch: int, tokens: mx.array, carried: Sequence[mx.array], cache: Cache) -> Any:
         """Run a decode step, one token for each row.
@@ -45,7 +55,8 @@ class CapturedSteps:
         Returns:
             The evaluated carried arrays, or logits [rows, vocabulary] on the last stage. None: the caller must run the step.
         """
-        if not self.is_enabled:
+        rows = tokens.shape[0]
+        if not self.can_capture(rows):
             return None
         step = self._steps.get(batch)
         if batch not in self._steps or (step and step.is_full):
@@ -60,9 +71,8 @@ class CapturedSteps:
                     return None
                 step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, cache)
             except CannotCapture as reason:
-                log.debug("decode steps of this model are not captured: %s", reason)
-                self.is_enabled = False
-                self.clear()
+                log.debug("decode steps of %d rows are not captured: %s", rows, reason)
+                self._refused.add(rows)
                 return None
         return step.results()
 

@@ -6,6 +6,7 @@ in a seat: same modules, caches, float type and kernels. The results are the rat
 | measured | gives |
 |---|---|
 | decode steps of very narrow layers, with few and with many layers | overhead per step `o`, overhead per layer `l` |
+| the same steps, not captured (`captured_steps`) | time per layer to build a graph |
 | a decode step over more weights than any cache holds | stream rate: bytes of a layer / (time of a layer − l) |
 | the same step with a long context | cache rate: bytes of keys and values / additional time |
 | the same step for two sessions | row rate: bytes of a layer / additional time |
@@ -117,9 +118,9 @@ class _Probe:
 
     def measure(self, seconds: float) -> MeasuredKind:
         end = self._now() + seconds
-        step_overhead, layer_overhead = self._overheads(0.15 * seconds)
+        step_overhead, layer_overhead, graph = self._overheads(0.15 * seconds)
         sampling = self._sampling(0.03 * seconds)
-        flops, whole = self._prefill(0.4 * (end - self._now()), layer_overhead)
+        flops, whole = self._prefill(0.4 * (end - self._now()), layer_overhead + graph)
         decode, stream, cache, row = self._decode(end - self._now(), layer_overhead)
         speed = NodeSpeed(
             stream_bytes_per_second=stream,
@@ -130,19 +131,22 @@ class _Probe:
             cache_bytes_per_second=cache,
             row_bytes_per_second=row,
             pass_bytes_per_second=whole,
+            graph_seconds=graph,
         )
         return MeasuredKind(self._kind, speed, decode.spread, decode.count)
 
     # --- measurements -----------------------------------------------------------------------------
 
-    def _overheads(self, allowed_seconds: float) -> tuple[float, float]:
-        """Seconds per step and seconds per layer that do not depend on the layers' size."""
-        few, many = (
-            self._steps(_stage(self._packing, NARROW, layers, self._dtype, self._platform), allowed_seconds / 2)
-            for layers in NARROW_LAYERS
-        )
-        layer = max(0.0, many.median - few.median) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
-        return max(0.0, few.median - NARROW_LAYERS[0] * layer), layer
+    def _overheads(self, allowed_seconds: float) -> tuple[float, float, float]:
+        """Seconds that do not depend on the layers' size: per step, per layer, and per layer of a graph that is built."""
+        short, long = (_stage(self._packing, NARROW, layers, self._dtype, self._platform) for layers in NARROW_LAYERS)
+        few, many = (self._steps(stage, allowed_seconds / 3).median for stage in (short, long))
+        layer = max(0.0, many - few) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
+        graph = 0.0
+        if long.captured.can_capture(long.rows):
+            long.captured.disable()
+            graph = max(0.0, self._steps(long, allowed_seconds / 3).median - many) / NARROW_LAYERS[1]
+        return max(0.0, few - NARROW_LAYERS[0] * layer), layer, graph
 
     def _decode(self, allowed_seconds: float, layer_overhead: float) -> tuple[Times, float, float, float]:
         """Returns the times of a step, and three rates in bytes per second: stream, cache and row."""
@@ -206,10 +210,9 @@ class _Probe:
 
     def _steps(self, stage: _RandomStage, allowed_seconds: float, least_seconds: float = 0.0) -> Times:
         """Times of decode steps. The first two are slower where steps are captured; `repeat` leaves out one."""
-        begin = self._now()
-        if stage.captured.is_enabled:
+        if stage.captured.can_capture(stage.rows):
             stage.decode()
-        return self._repeat(stage.decode, allowed_seconds - (self._now() - begin), least_seconds)
+        return self._repeat(stage.decode, allowed_seconds, least_seconds)
 
     def _repeat(self, run: Callable[[], object], allowed_seconds: float, least_seconds: float = 0.0) -> Times:
         return repeat(run, max(0.0, allowed_seconds), now=self._now, timer=self._timer, least_seconds=least_seconds)

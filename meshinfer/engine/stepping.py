@@ -86,7 +86,8 @@ class Stepper:
         # In a tensor group, sums over all ranks are computed while the graph is built.
         self._builds_ahead = mx.default_device().type == mx.DeviceType.cpu and seat.group is None
         self._captured = CapturedSteps(stage)
-        self._captured.is_enabled &= seat.group is None
+        if seat.group is not None:
+            self._captured.disable()
 
     @property
     def sessions(self) -> SessionTable:
@@ -220,9 +221,10 @@ class Stepper:
 
     def build_ahead(self) -> None:
         """Prepare for the expected decode step, when there is nothing else to do."""
-        if self._builds_ahead and self._decodes and not self._next and not self._captured.is_enabled:
+        if self._builds_ahead and self._decodes and not self._next:
             number, sessions = next(iter(self._decodes.items()))
-            self._next = NextStep(self.stage, self.caches.cache_for(number, sessions, 1), len(sessions))
+            if not self._captured.can_capture(len(sessions)):
+                self._next = NextStep(self.stage, self.caches.cache_for(number, sessions, 1), len(sessions))
 
     def _take_next(self, control: StepControl | None = None) -> NextStep | None:
         """The prepared step if it is the one of `control`. Else restore the caches."""

@@ -73,6 +73,8 @@ class LayerWork:
     experts_per_token: int = 0
     expert_bytes: float = 0.0
     """Size of one expert."""
+    is_captured: bool = False
+    """Whether a CPU runs its decode steps without building their graphs, unless it is a tensor rank."""
 
     def active_bytes(self, tokens: int) -> float:
         """Weights that a step with `tokens` tokens reads, which include every expert that at least one token uses.
@@ -201,13 +203,15 @@ def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context:
     cache_bytes = batch * (cached * layer.cache_bytes_per_token + layer.state_bytes)
     reading = weights_seconds + cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second)
     flops += batch * cached * layer.attention_flops_per_pair
-    return share * max(reading, flops / node.flops_per_second) + node.layer_overhead_seconds
+    graph = 0.0 if layer.is_captured and share == 1 else node.graph_seconds
+    return share * max(reading, flops / node.flops_per_second) + node.layer_overhead_seconds + graph
 
 
 def layer_prefill_seconds(layer: LayerWork, node: NodeSpeed, chunk: int, context: float, share: float = 1.0) -> float:
     """One prefill chunk of `chunk` tokens with a mean context of `context`."""
     flops = chunk * (layer.flops_per_token + layer.cached_tokens(context) * layer.attention_flops_per_pair)
-    return share * many_rows_seconds(node, layer.active_bytes(chunk), flops) + node.layer_overhead_seconds
+    overhead = node.layer_overhead_seconds + node.graph_seconds
+    return share * many_rows_seconds(node, layer.active_bytes(chunk), flops) + overhead
 
 
 def many_rows_seconds(node: NodeSpeed, read_bytes: float, flops: float) -> float:
@@ -316,9 +320,8 @@ def all_reduces_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> floa
     return begins + 2 * (stage.end - stage.start) * one
 
 
-SUM_SECONDS = 1.8e-4
-"""For a sum, the engine has to finish all that it has begun. On a CPU that adds 4 to 6 ms to a step with 44 sums. Ranks also
-build the graph of every step, which a single node does not: 0.08 ms for each sum, or half a layer."""
+SUM_SECONDS = 1e-4
+"""For a sum, the engine has to finish all that it has begun. On a CPU that adds 4 to 6 ms to a step with 44 sums."""
 SUM_WITH_GPU_SECONDS = 5e-4
 """The same with a GPU, from which the results have to be fetched, too. It was not measured. Lowering it lets groups of fast GPUs
 be chosen that may be slower than one of them."""

@@ -83,6 +83,7 @@ def _rounded(speed: NodeSpeed, slowdown: float) -> NodeSpeed:
         _quantised_if_any(speed.cache_bytes_per_second) / slowdown,
         _quantised_if_any(speed.row_bytes_per_second) / slowdown,
         _quantised_if_any(speed.pass_bytes_per_second) / slowdown,
+        quantise(speed.graph_seconds) * slowdown,
     )
 
 

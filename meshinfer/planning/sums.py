@@ -12,10 +12,10 @@ from meshinfer.planning.cost import SUM_WITH_GPU_SECONDS, sum_seconds_of
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DIRECT, ChannelKind
 
-RING_SECONDS = 1.4e-4
-"""A sum of two ranks in MLX's ring on one machine, with cores to spare: 0.06 ms, and 0.08 ms for its part of the graph."""
-TIGHT_RING_SECONDS = 5.3e-4
-"""The same in a model whose ranks have a single core each: 0.3 to 0.8 ms."""
+RING_SECONDS = 6e-5
+"""A sum of two ranks in MLX's ring on one machine, with cores to spare."""
+TIGHT_RING_SECONDS = 4.5e-4
+"""The same in a model whose ranks have a single core each: 0.2 to 0.7 ms."""
 CROWDED_RING_SECONDS = 1e-2
 """The same without a free core for each rank: 6 ms with three on two cores, 20 ms with four. In MLX's ring a rank that
 waits uses a whole core, which the others then lack."""

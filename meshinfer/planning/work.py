@@ -19,7 +19,10 @@ ASSUMED_WEIGHTS_PER_PACKED_BYTE = 2
 def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
     """The work of `card` on one kind of engine. Equal layers share one object."""
     element = card.element_bytes(arithmetic)
-    layers = {layer: layer_work(layer, arithmetic, element) for layer in dict.fromkeys(card.layers)}
+    distinct = dict.fromkeys(card.layers)
+    # Cards do not show the rarer obstacles, such as latent attention. Calibration by real steps corrects for them.
+    is_captured = not any(layer.kv_tokens_limit or layer.state_elements for layer in distinct)
+    layers = {layer: layer_work(layer, arithmetic, element, is_captured) for layer in distinct}
     lm_head = card.embedding if card.tied_embeddings else card.head
     row = card.embedding_row.resident(arithmetic)
     carried = card.activation_elements_per_token or card.hidden_size
@@ -33,7 +36,9 @@ def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: Acti
     )
 
 
-def layer_work(layer: LayerCard, arithmetic: bool | Arithmetic, element_bytes: int) -> LayerWork:
+def layer_work(
+    layer: LayerCard, arithmetic: bool | Arithmetic, element_bytes: int, is_captured: bool = False
+) -> LayerWork:
     """The work of one layer with `element_bytes` per cache element."""
     weights, expert = layer.weights.resident(arithmetic), layer.expert.resident(arithmetic)
     # A card from another node may claim experts larger than its whole layer.
@@ -48,6 +53,7 @@ def layer_work(layer: LayerCard, arithmetic: bool | Arithmetic, element_bytes: i
         experts=experts,
         experts_per_token=min(layer.experts_per_token, experts),
         expert_bytes=float(expert),
+        is_captured=is_captured,
     )
 
 

@@ -62,6 +62,8 @@ class NodeSpeed:
     pass_bytes_per_second: Annotated[float, between(0, 1e18)] = 0.0
     """Rate at which a prefill chunk of any length reads and unpacks the weights before it multiplies. 0: it multiplies
     meanwhile. Measured on CPUs with 4 bits: this takes as long as the arithmetic of 60 tokens."""
+    graph_seconds: Seconds = 0.0
+    """Further time of each layer in a step that is not captured. 0: this engine captures no steps."""
 
     def to_json(self) -> dict[str, float | None]:
         """For the HTTP API: rates per second, times in microseconds."""

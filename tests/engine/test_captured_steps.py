@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import copy
-import itertools
 
 import mlx.core as mx
 import numpy as np
 import pytest
-from every_model import SKIPPED, model_types, write_weights
+from every_model import LAYERS, SKIPPED, model_types, write_weights
 from local_pipeline import LocalPipeline, steppers
 from mlx_lm.models.cache import BatchKVCache
 from tiny_models import make_model
@@ -89,7 +88,7 @@ def test_a_cache_that_shares_memory_with_the_batch_is_unchanged():
         step = inputs(stage, 1, 1)
         if captured.run(1, *step, cache) is None:
             usual_step(stage, *step, cache)
-    assert captured.is_enabled
+    assert captured.can_capture(1)
     np.testing.assert_array_equal(shared, before)
 
 
@@ -129,18 +128,28 @@ def test_a_dropped_graph_frees_its_arrays():
     assert mx.get_active_memory() <= before
 
 
+VARIANTS = {
+    "plain": {},
+    "3 bits": {"quantization": {"group_size": 32, "bits": 3}},
+    "4 bits": {"quantization": {"group_size": 32, "bits": 4}},
+    "mxfp4": {"quantization": {"group_size": 32, "bits": 4, "mode": "mxfp4"}},
+    "no window, grouped experts": {"layer_types": ["full_attention"] * LAYERS, "n_group": 2, "topk_group": 1},
+}
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_every_model_type_has_the_same_bits(tmp_path):
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_every_model_type_has_the_same_bits(tmp_path, variant):
     captured = set()
-    for name, bits in itertools.product(sorted({*model_types()} - {*SKIPPED}), (0, 3, 4)):
-        settings = {"quantization": {"group_size": 32, "bits": bits}} if bits else {}
+    for name in sorted({*model_types()} - {*SKIPPED}):
         try:
-            write_weights(tmp_path, name, **settings)
+            write_weights(tmp_path, name, **VARIANTS[variant])
             stage = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True).stage
-        except (MeshinferError, RuntimeError, SystemExit, TypeError, ValueError):
-            continue  # does not load (test_every_model.py), or MLX cannot quantise it
-        for lengths in ([5], range(1, 20)) if stage.structure.batches else ():
-            if any(compare(stage, lengths)):
-                captured.add((name, bits))
-    assert captured >= {*itertools.product(("llama", "qwen2", "qwen3", "phi3", "mixtral"), (0, 3, 4))}
+            usual_step(stage, *inputs(stage, 1, 2), stage.make_cache())
+        except (MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError):
+            continue  # it does not load (test_every_model.py), or has no such variant
+        # mlx-lm sorts the experts of 32 rows.
+        if stage.structure.batches and any(compare(stage, [5])) and any(compare(stage, [1, 2, 3, 7] * 8)):
+            captured.add(name)
+    assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral"}

@@ -121,6 +121,19 @@ def test_first_stage_embeds_and_last_stage_samples():
     )
 
 
+def test_only_captured_steps_of_a_whole_layer_save_the_time_of_their_graph():
+    node, usual = replace(NODE, graph_seconds=0.25), LayerWork(1000.0, 10.0)
+    captured = replace(usual, is_captured=True)
+
+    def added(seconds, layer, share=1.0):
+        return pytest.approx(seconds(layer, node, 1, 0, share) - seconds(layer, NODE, 1, 0, share))
+
+    assert added(layer_decode_seconds, captured) == 0
+    assert added(layer_decode_seconds, usual) == 0.25
+    assert added(layer_decode_seconds, captured, share=0.5) == 0.25
+    assert added(layer_prefill_seconds, captured) == 0.25
+
+
 PACKED = replace(NODE, flops_per_second=1e4, row_bytes_per_second=2000.0, pass_bytes_per_second=500.0)
 """A CPU that unpacks weights. LAYER takes 1 s for one session and 0.5 s for each further one. If it is unpacked only
 once, it takes 2 s and 0.2 s per token."""

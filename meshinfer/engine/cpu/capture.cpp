@@ -17,11 +17,12 @@ using mx::array;
 
 // MLX's primitives that tests/engine/test_captured_steps.py has run again. Others, such as random numbers, may be wrong.
 const std::unordered_set<std::string_view> REPEATABLE = {
-    "Abs", "Add", "Arange", "ArgPartition", "ArgReduce", "AsType", "BitwiseAnd", "Broadcast", "Concatenate",
-    "Contiguous", "Divide", "Erf", "ExpandDims", "Expm1", "Floor", "Gather", "GatherAxis", "Greater", "GreaterEqual",
-    "LeftShift", "LessEqual", "Log", "LogAddExp", "Matmul", "Max", "Maximum", "Minimum", "Multiply", "Negative",
-    "Power", "Reshape", "RightShift", "Rsqrt", "ScatterAxis", "Select", "Sigmoid", "Slice", "Softmax", "Split",
-    "Square", "Squeeze", "StopGradient", "Subtract", "Sum", "Tanh", "Transpose"};
+    "Abs", "Add", "Arange", "ArgPartition", "ArgReduce", "ArgSort", "AsType", "BitwiseAnd", "Broadcast", "Concatenate",
+    "Contiguous", "Divide", "Erf", "ExpandDims", "Expm1", "Flatten", "Floor", "FloorDivide", "Gather", "GatherAxis",
+    "GatherQMM", "Greater", "GreaterEqual", "LeftShift", "LessEqual", "Log", "LogAddExp", "Matmul", "Max", "Maximum",
+    "Minimum", "Multiply", "Negative", "Power", "QuantizedMatmul", "Reshape", "RightShift", "Rsqrt", "ScatterAxis",
+    "Select", "Sigmoid", "Slice", "Softmax", "Split", "Square", "Squeeze", "StopGradient", "Subtract", "Sum", "Tanh",
+    "Transpose", "Unflatten", "View int8"};
 
 // Writes one token into a cache [rows, heads, capacity, width], in place. Inputs: cache, token, index.
 class WriteToken : public mx::UnaryPrimitive {

@@ -91,6 +91,7 @@ class Calibration:
             cache_bytes_per_second=min(1e18, speed.cache_bytes_per_second / factor),
             row_bytes_per_second=min(1e18, speed.row_bytes_per_second / factor),
             pass_bytes_per_second=min(1e18, speed.pass_bytes_per_second / factor),
+            graph_seconds=_seconds(speed.graph_seconds * factor),
         )
 
 

@@ -77,7 +77,7 @@ class KeptFile:
     """Newest first."""
 
 
-FORMAT = 3
+FORMAT = 2
 """Raise it when the meaning of a measurement changes: numbers of another format are dropped and measured again."""
 
 
