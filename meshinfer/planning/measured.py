@@ -67,10 +67,10 @@ def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
 
 def _slowest(speeds: Iterable[NodeSpeed]) -> NodeSpeed:
     columns = list(zip(*(astuple(speed) for speed in speeds), strict=True))
-    stream, flops, step, sampling, layer, cache, row, unpack = columns
+    stream, flops, step, sampling, layer, cache, row, unpack, graph = columns
     # A 0 in these two columns means unlimited, so it is not the minimum.
     row, unpack = (min((rate for rate in column if rate), default=0.0) for column in (row, unpack))
-    return NodeSpeed(min(stream), min(flops), max(step), max(sampling), max(layer), min(cache), row, unpack)
+    return NodeSpeed(min(stream), min(flops), max(step), max(sampling), max(layer), min(cache), row, unpack, max(graph))
 
 
 def _rounded(speed: NodeSpeed, slowdown: float) -> NodeSpeed:

@@ -108,7 +108,8 @@ class Phantom:
                 node.name,
                 node.free_bytes,
                 runner_overhead_bytes=192 * 1024**2,
-                speeds=(KindSpeed(WEIGHT_KIND, NodeSpeed(*(off(number) for number in astuple(node.speed)))),),
+                # Without `graph_seconds`, which no phantom has: drawing its noise would change the mesh of each seed.
+                speeds=(KindSpeed(WEIGHT_KIND, NodeSpeed(*(off(number) for number in astuple(node.speed)[:-1]))),),
             )
             for node in self.nodes
         ]
