@@ -208,7 +208,7 @@ def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
     for node_id, loss in losses.items():
         name = name_of(node_id, nodes)
         if loss["models"]:
-            lines.append(f"{name} has the only copy of {', '.join(loss['models'])}")
+            lines.append(f"{name} has the only copy of layers of {', '.join(loss['models'])}")
         lines += [
             f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
             for lost in loss["instances"]

@@ -89,9 +89,10 @@ def _lost(
     if card.model_id in only_there:
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
-    if fits_in_order(card, placement.context_tokens, placement.concurrency, nodes, chunk):
+    # One session: a request reserves fewer of them when memory is short.
+    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk):
         return None
-    workload = Workload(placement.context_tokens, placement.concurrency, objective="fit")
+    workload = Workload(placement.context_tokens, 1, objective="fit")
     preview = plan(
         as_if_everywhere(left, card), card, workload, Constraints(), may_fetch=True, prefill_chunk_tokens=chunk
     )

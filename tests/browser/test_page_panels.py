@@ -119,7 +119,7 @@ def test_the_mesh_shows_who_joined_who_is_lost_and_why(start_node: Callable[...,
     node = start_node()
     with open_page(node, "#/mesh") as page:
         expect(page.locator(".picture .node")).to_have_count(3)
-        expect(page.get_by_text("laptop-0 has the only copy of tiny.")).to_be_visible()
+        expect(page.get_by_text("laptop-0 has the only copy of layers of tiny.")).to_be_visible()
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name=MARKUP))
         expect(page.locator(".picture .node")).to_have_count(4)
         expect(page.get_by_text(f"{MARKUP} joined.")).to_be_visible()

@@ -161,7 +161,7 @@ def test_what_would_be_lost_with_a_node_is_told_once():
     alone = {**lost, "model_id": "rare", "explanation": "no other node has all its files"}
     losses = {"a": {"models": ["rare", "tiny"], "instances": [alone, large]}, "b": {"models": [], "instances": [large]}}
     assert lost_with(losses, {"a": node("anna"), "b": node("ben")}) == [
-        "anna has the only copy of rare, tiny",
+        "anna has the only copy of layers of rare, tiny",
         "large could not be placed again without anna: it needs 9 GiB, and 8 GiB would be free",
         "large could not be placed again without ben: it needs 9 GiB, and 8 GiB would be free",
     ]

@@ -76,3 +76,11 @@ def test_layers_that_other_nodes_store_are_copies():
     assert only_copies(Topology.of([ada, *some], []), {MODEL_ID: CARD}) == {}
     assert only_copies(Topology.of([ada, some[0]], []), {MODEL_ID: CARD}) == {"ada": (MODEL_ID,)}
     assert only_copies(Topology.of(some, []), {MODEL_ID: CARD}) == {"bob": (MODEL_ID,), "carl": (MODEL_ID,)}
+
+
+def test_an_instance_that_would_fit_with_fewer_sessions_is_not_lost():
+    topology = Topology.of([node_card(name, 9 * GIB) for name in ("ada", "bob")], [])
+    card = model_card((GIB,) * 8, kv_elements_per_token=1024)
+    assert not plan(topology, card, replace(SMALL, concurrency=4096), Constraints(exclude=("ada",))).plans
+    many = replace(placed(topology).placement, concurrency=4096)
+    assert losses(topology, (PlacedModel(card, many),)) == ()

@@ -23,7 +23,7 @@ export function Losses() {
     return () => asking.abort();
   }, [facts]);
   const lines = Object.entries(losses).flatMap(([id, loss]) => [
-    ...(loss.models.length > 0 ? [`${nodeName(id)} has the only copy of ${listed(loss.models.map(shortModel))}.`] : []),
+    ...(loss.models.length > 0 ? [`${nodeName(id)} has the only copy of layers of ${listed(loss.models.map(shortModel))}.`] : []),
     ...loss.instances
       .filter((one) => !loss.models.includes(one.model_id))
       .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}`),
