@@ -28,6 +28,11 @@ def test_a_text_that_cannot_fit_is_refused_with_an_estimate(role: str):
     assert caught.value.tokens == len(text)
 
 
+def test_many_short_messages_that_cannot_fit_are_refused():
+    with pytest.raises(PromptTooLong):
+        MODEL.render_chat([{"role": "user", "content": "abc " * 25}] * 10_000, most_tokens=1000)
+
+
 def test_a_long_text_that_fits_is_encoded():
     text = "hello" * (4 * PIECE_CHARS)
     most = 4 * PIECE_CHARS
