@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Annotated, Any, Literal, NotRequired
 
 import trio
@@ -273,7 +273,7 @@ class ControlApi:
         return None
 
     async def _places_from(self, body: dict[str, Any]) -> list[Place]:
-        """Parse a placement (alone, or inside its preview), or a model to plan for. The first one with room is wanted."""
+        """Parse a placement (alone, or inside its preview), or a model to plan for. The first one that fits is wanted."""
         if "placement" in body or "seats" in body:
             unknown = sorted(body.keys() - _PREVIEW_KEYS) if "placement" in body else []
             if unknown:
@@ -379,8 +379,7 @@ def instance_to_json(instance: Instance) -> dict[str, Any]:
 
 def _fewer_sessions(options: _PlaceOptions, workload: Workload) -> list[Workload]:
     """What to try next if there is no memory and the client left the number of sessions open, as for a request."""
-    counts = [] if options.concurrency else [workload.concurrency // 2, 1]
-    return [replace(workload, concurrency=count) for count in dict.fromkeys(counts) if 0 < count < workload.concurrency]
+    return [] if options.concurrency else workload.with_fewer_sessions()
 
 
 def _workload_of(placement: Placement) -> Workload:

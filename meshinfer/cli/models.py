@@ -188,6 +188,7 @@ def _spread(
     what: str, store: ModelStore, as_id: str | None, wheel: Path | None, home: Path, api_key: str, *, as_json: bool
 ) -> None:
     """Let this home's agent bring a model to each node. What only this command can read is first stored here."""
+    from meshinfer.api.model_names import mesh_name
     from meshinfer.cli.agent_client import NoAgent, get, stream_lines
     from meshinfer.cli.progress import bars
     from meshinfer.models.catalogue import parse_model_name
@@ -202,7 +203,8 @@ def _spread(
         if as_id or wheel or is_path(what):
             model_id = pull(what, store, show, as_id=as_id, wheel=wheel).card.model_id
         else:
-            model_id = parse_model_name(what)
+            held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
+            model_id = parse_model_name(mesh_name(what, held))
         for line in stream_lines(api, api_key, "/models/pull", {"model": model_id, "spread": True}):
             if "step" in line:
                 show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))

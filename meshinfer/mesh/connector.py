@@ -125,7 +125,7 @@ class Connector:
             if named and address not in self._reported:
                 self._reported.add(address)
                 log.warning(
-                    "no agent answers at %s (--peer): %s. Check that the address and port are those that "
+                    "cannot connect to %s (--peer): %s. If nothing answers, check that the address and port are those that "
                     "`meshinfer up` shows there, and that no firewall blocks them; retrying",
                     address,
                     str(error).rstrip("."),

@@ -70,8 +70,8 @@ def _require_taken(repository: str, pattern: str, named: str, file: str) -> None
     if gguf_type(named) not in {"", *TAKEN_TYPES}:
         folder = f"./{repository.partition('/')[2]}"
         raise BadInput(
-            f"{named[:120]!r} of {repository} is not the file that is taken of a repository",
-            expected=f"{repository}, for the one with the best 4 bits",
+            f"{named[:120]!r} of {repository} cannot be chosen by name",
+            expected=f"{repository}, which pulls its best 4-bit file",
             do=f"`{hf_command()} download {repository} --include {shlex.quote(pattern)} --local-dir {folder}`, then "
             f"`meshinfer models pull {folder}/{file}`",
         )

@@ -13,7 +13,8 @@ A node that begins with a part of a tensor group has `grouped/` instead of `file
 (`models.divided_tensors`), because the holes between small parts of rows would save no space.
 
 A piece is held once its checksum was right; the file `held` lists it after it has been synced. After a kill, pieces that were
-written but not listed yet are found again by their checksums, so they are not fetched twice.
+written but not listed yet are found again by their checksums, so they are not fetched twice. Listed pieces are checked
+once more before a process first uses them, and fetched again if they were damaged on the disk.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ import os
 import shutil
 import threading
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Protocol
@@ -59,6 +59,8 @@ from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelInfo
 
 _GROUPED = "grouped"
+_LIST_BYTES = 32 * PIECE_BYTES
+"""Bytes that are checked between two lists for the engine, which loads them while they are still in the page cache."""
 
 
 class StoredPieces(Protocol):
@@ -116,16 +118,16 @@ class ModelPart:
         self.files = _files_in(root)
         """The model's directory for the engine."""
         self._lock = threading.Lock()
-        """Guards `_held`."""
+        """Guards `_held` and `_unchecked`."""
         self._listing = threading.Lock()
-        self._listed = -1
-        """Number of held pieces in the present list for the engine."""
-        self._held = set(numbers_in(_read_or_empty(root / "held"), len(index.pieces)))
+        self._listed: frozenset[int] | None = None
+        """The pieces in the present list for the engine."""
+        self._held = set[int]() if is_new else set(numbers_in(_read_or_empty(root / "held"), len(index.pieces)))
         self._synced = frozenset(self._held)
-        self._missing: tuple[int, frozenset[tuple[int, int]]] = (-1, frozenset())
-        """The result of `_missing_uses` for this number of held pieces."""
-        self._searched = {piece.number for piece in index.pieces} if is_new else set[int]()
-        """Pieces for which `missing` need not look on the disk."""
+        self._missing: tuple[frozenset[int] | None, frozenset[tuple[int, int]]] = (None, frozenset())
+        """The result of `_missing_uses` for these held pieces."""
+        self._unchecked = set[int]() if is_new else {piece.number for piece in index.pieces}
+        """Pieces whose bytes on the disk this process has not compared with their checksums."""
 
     def path(self, piece: Piece) -> Path:
         return self.files / piece.file
@@ -173,26 +175,33 @@ class ModelPart:
     def _missing_uses(self) -> frozenset[tuple[int, int]]:
         """The uses and rows of the pieces that are not here."""
         held = self.held
-        if self._missing[0] != len(held):  # agents ask every two seconds
+        if self._missing[0] != held:  # agents ask every two seconds
             missing = frozenset((piece.use, piece.rows) for piece in self.index.pieces if piece.number not in held)
-            self._missing = len(held), missing
+            self._missing = held, missing
         return self._missing[1]
 
     def missing(self, pieces: Iterable[Piece], watch: ProgressObserver) -> list[Piece]:
-        """Those of `pieces` that have to be fetched. Looks for pieces that an earlier attempt has written."""
-        held = self.held
-        absent = [piece for piece in pieces if piece.number not in held]
-        buffer = memoryview(bytearray(PIECE_BYTES))
-        for piece in absent:
-            if piece.number not in self._searched:
-                self._searched.add(piece.number)
+        """Those of `pieces` that have to be fetched. Checks what an earlier process has written."""
+        wanted, buffer = list(pieces), memoryview(bytearray(PIECE_BYTES))
+        unlisted_bytes = 0
+        for piece in wanted:
+            if piece.number in self._unchecked:
                 watch(f"checking what is here of {self.info.card.model_id}")
-                with suppress(CorruptModel):
-                    read_piece(self, piece, buffer)
-                    if not piece.is_damaged(buffer[: piece.length]):
-                        self.count_as_held([piece.number])
+                self._check(piece, buffer)
+                unlisted_bytes += piece.length
+                if unlisted_bytes >= _LIST_BYTES:
+                    self.list_ranges()
+                    unlisted_bytes = 0
         held = self.held
-        return [piece for piece in absent if piece.number not in held]
+        return [piece for piece in wanted if piece.number not in held]
+
+    def _check(self, piece: Piece, buffer: memoryview) -> None:
+        if is_intact(self, piece, buffer):
+            self.count_as_held([piece.number])
+        with self._lock:
+            if piece.number in self._unchecked:  # it is not intact, and no other thread has written it since
+                self._unchecked.remove(piece.number)
+                self._held.discard(piece.number)
 
     def write(self, piece: Piece, blocks: Iterable[memoryview]) -> bool:
         """Store a piece that comes in blocks. Returns False if its checksum is wrong, and then the piece does not count.
@@ -238,12 +247,13 @@ class ModelPart:
     def list_ranges(self) -> None:
         """Tell the engine what it may read. The list need not survive a crash: it is renewed before anything is loaded."""
         with self._listing:
-            held = self.held
-            if len(held) != self._listed:
+            with self._lock:
+                held = frozenset(self._held - self._unchecked)
+            if held != self._listed:
                 divided = {file.name: file.divided for file in self.index.files if file.divided}
                 listed = StoredRanges(self._ranges(held), divided, self.files.name == _GROUPED)
                 listed.write(self.files, self.root / f"{STORED_RANGES}.new")
-                self._listed = len(held)
+                self._listed = held
 
     def _ranges(self, held: Collection[int]) -> dict[str, list[tuple[int, int]]]:
         """The byte ranges of the held pieces, by file."""
@@ -269,7 +279,9 @@ class ModelPart:
     def count_as_held(self, numbers: Iterable[int]) -> None:
         """These pieces are stored, and their checksums were right."""
         with self._lock:
-            self._held.update(numbers)
+            for number in numbers:
+                self._held.add(number)
+                self._unchecked.discard(number)
 
 
 class PartStore:
@@ -412,6 +424,15 @@ def read_piece(stored: StoredPieces, piece: Piece, buffer: memoryview) -> None:
     """
     divided = None if stored.is_grouped(piece) else piece.divided
     read_range(stored.path(piece), piece.offset, buffer[: piece.length], divided)
+
+
+def is_intact(stored: StoredPieces, piece: Piece, buffer: memoryview) -> bool:
+    """Whether the piece's bytes on the disk have its checksum."""
+    try:
+        read_piece(stored, piece, buffer)
+    except CorruptModel:
+        return False
+    return not piece.is_damaged(buffer[: piece.length])
 
 
 def _files_in(root: Path) -> Path:

@@ -71,8 +71,8 @@ def pull(
     with store.making(source.model_id, watch) as made:
         staging = replace(made, trusts_code=trust_code)
         if held := store.manifest(source.model_id):
-            store.verify(source.model_id)
             _require_same(source, held)
+            store.verify(source.model_id, deep=True, watch=watch)
             if trust_code:
                 store.trust_code(source.model_id)
             return held.info

@@ -9,7 +9,7 @@ absent, and the next pull continues one that was killed. If the source has chang
 the pull starts from the beginning, so that two versions are never mixed.
 
 Files can still be damaged later. `verify` compares their sizes, which is cheap and is done before each load; with `deep`
-it compares their digests too.
+it compares their digests too. `verify_pieces` compares the checksums of the layers that are about to be loaded.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -35,7 +35,8 @@ from meshinfer.models.disk import directory_name, disk_errors, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.filenames import MANIFEST, stored_name
 from meshinfer.models.manifest import FORMAT, Manifest, check_info, decode_manifest, encode_manifest
-from meshinfer.models.parts import PartStore
+from meshinfer.models.parts import PartStore, is_intact
+from meshinfer.models.pieces import PIECE_BYTES, Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.shared_files import WholeModel, read_index, write_index
@@ -104,6 +105,8 @@ class ModelStore:
         self.root = root
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
+        self._intact: dict[Path, tuple[tuple[int, int, int], set[Piece]]] = {}
+        """For each file: its status, and the pieces that were verified while it had that status."""
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -183,6 +186,34 @@ class ModelStore:
                 raise _damaged(model_id, f"{path} has {status.st_size} bytes", f"{file.size_bytes}")
             if deep and (found := sha256_of(path, watch or ProgressObserver())) != file.sha256:
                 raise _damaged(model_id, f"{path} has sha256 {found}", file.sha256)
+
+    def verify_pieces(
+        self, model_id: ModelId, choose: Callable[[PieceIndex], Sequence[Piece]], watch: ProgressObserver
+    ) -> None:
+        """Compare the chosen pieces with their checksums, once as long as their file is unchanged.
+
+        A model without an index is left out: it is verified when it gets one (`renew`).
+
+        Raises:
+            CorruptModel: a piece differs.
+        """
+        whole = self.with_index(model_id)
+        if whole is None:
+            return
+        pieces, buffer = choose(whole.index), memoryview(bytearray(PIECE_BYTES))
+        done, total = 0, sum(piece.length for piece in pieces)
+        for piece in pieces:
+            path = whole.path(piece)
+            status = _status_of(path)
+            if path not in self._intact or self._intact[path][0] != status:
+                self._intact[path] = status, set()
+            intact = self._intact[path][1]
+            done += piece.length
+            if piece not in intact:
+                if not is_intact(whole, piece, buffer):
+                    raise _damaged(model_id, f"{path} is damaged after byte {piece.offset}", "the file that was pulled")
+                intact.add(piece)
+                watch(f"verifying {piece.file}", done, total)
 
     def read_chunk(self, request: ModelChunkRequest) -> ModelChunk:
         """Read a range of a file for a peer. Only files in the manifest can be read, so a peer cannot choose a path.
@@ -397,8 +428,7 @@ class ModelStore:
         )
 
     def _read(self, path: Path) -> Manifest:
-        status = path.stat()
-        seen = (status.st_mtime_ns, status.st_size, status.st_ino)
+        seen = _status_of(path)
         if (known := self._manifests.get(path)) and known[0] == seen:
             return known[1]
         manifest = decode_manifest(path.read_bytes(), str(path.parent))
@@ -427,6 +457,12 @@ class ModelStore:
             yield
         finally:
             lock.release()
+
+
+def _status_of(path: Path) -> tuple[int, int, int]:
+    """A value that changes when the file is written or replaced."""
+    status = path.stat()
+    return status.st_mtime_ns, status.st_size, status.st_ino
 
 
 def _delete_others(directory: Path, names: Collection[str]) -> None:

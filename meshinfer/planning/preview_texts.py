@@ -239,7 +239,7 @@ def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: P
 
 def cannot_be_sharded(card: ModelCard) -> str:
     """The model does not support tensor groups."""
-    return f"The layers of {card.model_id} cannot be divided among nodes: mlx-lm can only run them whole."
+    return f"{card.model_id} cannot run in a tensor group: mlx-lm needs each of its layers whole on one node."
 
 
 def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nodes: Sequence[NodeCard]) -> str:

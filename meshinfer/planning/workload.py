@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, sized
@@ -32,6 +32,11 @@ class Workload:
         """(prompt, output) tokens of a typical request, limited to the context."""
         prompt = max(1, min(self.prompt_tokens, self.context_tokens - 1))
         return prompt, max(1, min(self.output_tokens, self.context_tokens - prompt))
+
+    def with_fewer_sessions(self) -> list[Workload]:
+        """What to try next if this does not fit: half as many sessions, then one."""
+        counts = dict.fromkeys([self.concurrency // 2, 1])
+        return [replace(self, concurrency=count) for count in counts if 0 < count < self.concurrency]
 
 
 @dataclass(frozen=True, slots=True)

@@ -336,6 +336,8 @@ class ShareRequest:
     """The caller has some weight files of the model for the moment, and no other node has it."""
     rank: Annotated[int, between(0, 63)] = 0
     ranks: Annotated[int, between(1, 64)] = 1
+    keeps_unused: bool = False
+    """Also keep the tensors that no stage reads, so that the mesh has the model's complete files."""
 
 
 @dataclass(frozen=True, slots=True)

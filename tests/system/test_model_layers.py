@@ -13,6 +13,7 @@ from layers_kit import TINY, Node, info_of, named
 from meshinfer.base import threads
 from meshinfer.base.errors import CorruptModel, MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
+from meshinfer.models.filenames import STORED_RANGES
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
@@ -87,6 +88,34 @@ async def test_a_killed_fetch_continues_where_it_was(nodes: dict[NodeId, Node]) 
     del nodes[anna.node_id]
     assert (await again.fetch(info, 0, 1)).layers() == ((0, 1),)
     assert known.missing(known.index.pieces, ProgressObserver()) != []
+
+
+def damage_last_layer(directory: Path) -> None:
+    with (directory / "model.safetensors").open("r+b") as file:
+        file.seek(-100, os.SEEK_END)
+        file.write(b"damage")
+
+
+async def test_a_layer_damaged_on_disk_is_hidden_from_the_engine_and_fetched_again(nodes: dict[NodeId, Node]) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    part.sync()
+    all_ranges = (part.files / STORED_RANGES).read_bytes()
+    damage_last_layer(part.files)
+    ben.server.close()
+    restarted = Node("ben", ben.parts.root.parent, nodes)
+    await restarted.fetch(info_of(anna), 0, 1)
+    assert (part.files / STORED_RANGES).read_bytes() != all_ranges
+    await restarted.fetch(info_of(anna), 0, 2)
+    assert (part.files / STORED_RANGES).read_bytes() == all_ranges
+    assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
+
+
+def test_pulling_a_damaged_model_again_reports_it(nodes: dict[NodeId, Node], tmp_path: Path) -> None:
+    (anna,) = named(nodes, "anna")
+    damage_last_layer(anna.store.path(TINY))
+    with pytest.raises(CorruptModel, match="models rm"):
+        pull(str(tmp_path / "tiny"), anna.store, lambda _: None, TINY, describe=describe_tiny)
 
 
 async def test_transfers_are_slower_only_beside_an_answer(

@@ -114,6 +114,18 @@ def test_other_programs_find_the_files_in_the_hubs_cache(tmp_path: Path, store: 
     assert hub.served == []
 
 
+def test_a_damaged_file_in_the_hubs_cache_is_downloaded_again(
+    tmp_path: Path, store: ModelStore, hub: HubServer
+) -> None:
+    get(store)
+    store.remove(REPOSITORY)
+    cached = next(snapshot(tmp_path).glob("*.safetensors"))
+    original = cached.read_bytes()
+    cached.write_bytes(original[:-6] + b"damage")
+    get(store)
+    assert (store.path(REPOSITORY) / cached.name).read_bytes() == original
+
+
 def test_a_cache_that_cannot_be_used_is_no_error(tmp_path: Path, store: ModelStore, hub: HubServer) -> None:
     (tmp_path / "hf").write_text("not a directory")
     get(store)

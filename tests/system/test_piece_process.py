@@ -13,6 +13,7 @@ from layers_kit import Node
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.models.parts import PartStore
 from meshinfer.models.pull import pull
 from meshinfer.serving.model_files import piece_process
 from meshinfer.serving.model_files.piece_files import PieceFiles
@@ -56,7 +57,12 @@ async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, Mode
     both = processes()
     assert len(both) == 2
     both[-1].kill()
-    await ben.fetch(info, 0, 2)
+    part.sync()
+    with (part.files / "model.safetensors").open("r+b") as file:
+        file.seek(2**20)
+        file.write(b"damage in a piece that is listed as held")
+    ben.exchange.parts = PartStore(ben.store.root)  # as after a restart
+    part = await ben.fetch(info, 0, 2)
     assert part.layers() == ((0, 2),)
     assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
 

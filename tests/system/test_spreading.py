@@ -13,13 +13,13 @@ import trio
 from hub_kit import forget_hub_settings, use_hub
 from layers_kit import Node
 
-from meshinfer.base.errors import NoRoom, PeerLost, Refused
+from meshinfer.base.errors import CorruptModel, NoRoom, PeerLost, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import digest_of
 from meshinfer.models.filenames import TENSOR_USES
-from meshinfer.models.pieces import ENDS
+from meshinfer.models.pieces import ENDS, UNUSED
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_staging import stage
@@ -57,7 +57,7 @@ def describe(directory: Path, model_id: ModelId, watch: ProgressObserver, *, dig
     listed = [
         (path.name, tensor.name, int(tensor.name.split(".")[2]), 2)  # by rows
         if ".layers." in tensor.name
-        else (path.name, tensor.name, ENDS)
+        else (path.name, tensor.name, UNUSED if tensor.name == "unused" else ENDS)
         for path in files
         for tensor in read_tensor_headers(path)
     ]
@@ -73,6 +73,7 @@ class MeshNode(Node):
     def __init__(self, name: str, home: Path, nodes: dict[NodeId, Node], shares: list[str]) -> None:
         super().__init__(name, home / "models", nodes)
         self.shares = shares
+        self.most_sessions = 4
         self.is_group = False
         """Whether plans are for a tensor group of two, instead of two stages."""
         self.mesh: Any = SimpleNamespace(topology=self.topology, call=self.call, doubtful=frozenset)
@@ -114,7 +115,7 @@ class MeshNode(Node):
     async def _preview(self, model_id: ModelId, workload: Any, constraints: Constraints) -> Preview:
         await trio.lowlevel.checkpoint()
         there = [name for name in self.shares if name in self.nodes and name not in constraints.exclude][:2]
-        if len(there) < 2:
+        if len(there) < 2 or workload.concurrency > self.most_sessions:
             return Preview((), (Refusal("pipeline", DIRECT, (), "memory", "too little memory"),))
         seats = tuple(Seat(NodeId(name), 2 * index, 2 * index + 2) for index, name in enumerate(there))
         if self.is_group:
@@ -130,7 +131,7 @@ def directory(tmp_path: Path) -> Path:
     for layer in range(LAYERS):
         shapes = {f"model.layers.{layer}.mlp.up_proj.weight": (128, 1024)}
         if layer == 0:
-            shapes["model.embed_tokens.weight"] = (64, 4)
+            shapes["model.embed_tokens.weight"] = shapes["unused"] = (64, 4)
         (found / weights(layer)).write_bytes(safetensors_bytes(shapes, fill=bytes([layer + 1])))
     return found
 
@@ -359,3 +360,34 @@ async def test_a_seat_never_loads_another_revision(hub: HubServer, nodes: dict[N
     for there in (anna, ben):
         with pytest.raises(Refused, match="another version"):
             await there.files.layers_path(placement, 2, 4, lambda _done, _total: None)
+
+
+async def test_a_model_that_fits_with_fewer_sessions_is_spread(hub: HubServer, nodes: dict[NodeId, Node]) -> None:
+    anna = node(nodes, "anna")
+    anna.most_sessions = 1
+    await anna.spreading.spread(MODEL, lambda _: None)
+    assert layers(anna) == ((0, 2),)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_the_mesh_keeps_tensors_that_no_stage_reads(
+    hub: HubServer, nodes: dict[NodeId, Node], directory: Path, is_stored: bool
+) -> None:
+    chris = node(nodes, "chris")
+    if is_stored:
+        pull(str(directory), chris.store, lambda _: None, MODEL, describe=describe)
+    await chris.spreading.spread(MODEL, lambda _: None)
+    first, second = (node(nodes, name).parts.find(MODEL) for name in ("anna", "ben"))
+    assert len(first.held | second.held) == len(first.index.pieces)
+
+
+async def test_damaged_layers_of_a_whole_model_are_not_loaded(nodes: dict[NodeId, Node], directory: Path) -> None:
+    anna = node(nodes, "anna")
+    digest = pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe).card.digest
+    placement = Placement(MODEL, digest, LAYERS, "pipeline", DIRECT, 1, 1, (Seat(anna.node_id, 0, LAYERS),))
+    path = await anna.files.layers_path(placement, 0, LAYERS, lambda *_: None)
+    (path / "damaged").write_bytes((path / weights(3)).read_bytes()[:-6] + b"damage")
+    (path / "damaged").replace(path / weights(3))
+    assert await anna.files.layers_path(placement, 0, 3, lambda *_: None) == path
+    with pytest.raises(CorruptModel, match=weights(3)):
+        await anna.files.layers_path(placement, 0, LAYERS, lambda *_: None)

@@ -474,7 +474,7 @@ ADA, BEA = rank_card("ada"), rank_card("bea")
 @pytest.mark.parametrize(
     ("nodes", "card", "strategy", "words"),
     [
-        ((ADA, BEA), replace(LARGE, tensor_degrees=()), "tensor", "cannot be divided among nodes"),
+        ((ADA, BEA), replace(LARGE, tensor_degrees=()), "tensor", "cannot run in a tensor group"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(3,)), "tensor", "3 nodes, but only ada and bea can take part"),
         ((ADA, replace(BEA, tensor_groups=False)), LARGE, "tensor", "only ada can take part"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(2,)), "hybrid", "a hybrid needs at least one more"),

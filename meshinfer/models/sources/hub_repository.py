@@ -25,6 +25,7 @@ from huggingface_hub.utils import build_hf_headers
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, PeerLost
+from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.download import (
     BUSY,
@@ -150,7 +151,7 @@ class HubRepository:
         """Fetch `files`, as far as they are not there yet. Returns them with what the server says about them."""
         files = self.measure(revision, files, watch)
         wanted = [file for file in files if not _is_complete(staging.files / file.name, file)]
-        take_files([path for file in wanted if (path := self._cached(file, revision))], staging, watch)
+        take_files([path for file in wanted if (path := self._cached(file, revision, watch))], staging, watch)
         wanted = [file for file in wanted if not _is_complete(staging.files / file.name, file)]
         halves = {file.name: staging.scratch / f"{file.name}.part" for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
@@ -228,9 +229,12 @@ class HubRepository:
 
         return _in_parallel(measure, files, tally, lambda _: watch(tally.pause or what))
 
-    def _cached(self, file: HubFile, revision: str) -> Path | None:
+    def _cached(self, file: HubFile, revision: str, watch: ProgressObserver) -> Path | None:
+        """The file in the hub's cache, unless it is missing or damaged there."""
         path = try_to_load_from_cache(self.name, file.name, revision=revision)
-        return Path(path) if isinstance(path, str) and _is_complete(Path(path), file) else None
+        if not isinstance(path, str) or not _is_complete(Path(path), file):
+            return None
+        return Path(path) if not file.sha256 or sha256_of(Path(path), watch) == file.sha256 else None
 
 
 def missing_of_safetensors(beginning: Path, size_bytes: int) -> int:

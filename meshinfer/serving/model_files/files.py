@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -23,11 +24,11 @@ from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
-from meshinfer.models.sources.peer import fetch_from_peer
+from meshinfer.models.sources.peer import cancellable, fetch_from_peer
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
 from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.model_files.piece_exchange import NotShared, PieceExchange
+from meshinfer.serving.model_files.piece_exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.serving.model_files.transfers import Transfer, Transfers
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Call, Transport
@@ -38,6 +39,12 @@ log = logging.getLogger(__name__)
 
 CHUNK_CALL_SECONDS = 30.0
 """For one chunk of 192 KiB; the slowest link that works has 6 KB/s."""
+
+ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
+
+
+def _layers(start: int, end: int, layer_count: int, rank: int = 0, ranks: int = 1) -> ChoosePieces:
+    return lambda index: index.needed_by(start, end, layer_count, rank, ranks)
 
 
 class ModelFiles:
@@ -116,9 +123,12 @@ class ModelFiles:
         and load each layer when it has arrived. Raises as `path` does.
         """
         model_id, digest = placement.model_id, placement.model_digest
+        choose = _layers(start, end, placement.layer_count, rank, ranks)
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if self._exchange is None or (held is not None and held.card.digest == digest):
-            return await self.path(model_id, progress)
+            path = await self.path(model_id, progress)
+            await self._verify(model_id, choose, progress)
+            return path
         info = await self._cards.get(model_id)
         if info.card.digest != digest:
             raise Refused(
@@ -137,7 +147,7 @@ class ModelFiles:
             return await self.path(model_id, progress)
         can_load(part.files)
         with self._shown(model_id, start, end, progress) as note:
-            return (await self._fetch_layers(self._exchange, info, start, end, note, rank=rank, ranks=ranks)).files
+            return (await self._fetch_layers(self._exchange, info, choose, note, for_rank=ranks > 1)).files
 
     async def copy_layers(self, placement: Placement, start: int, end: int) -> None:
         """Fetch the files of layers that another node runs, slowly. Raises as `path` does."""
@@ -147,7 +157,9 @@ class ModelFiles:
         if info.card.digest != placement.model_digest:
             raise Refused(f"{placement.model_id} is another version now than when it was placed")
         with self._shown(placement.model_id, start, end) as note:
-            await self._fetch_layers(self._exchange, info, start, end, note, is_spare=True)
+            await self._fetch_layers(
+                self._exchange, info, _layers(start, end, placement.layer_count), note, is_spare=True
+            )
 
     async def take_share(self, request: ShareRequest, source: NodeId) -> tuple[str, ...]:
         """Fetch and keep the files of some layers, as far as there are any now. Returns the files with further ones.
@@ -169,8 +181,8 @@ class ModelFiles:
             if request.is_staged:
                 reader = self._reader(model_id, source)
                 return await self._exchange.take_staged(request, source, reader, note)
-            rank, ranks = request.rank, request.ranks
-            await self._fetch_layers(self._exchange, info, start, end, note, rank=rank, ranks=ranks)
+            choose = partial(pieces_of_share, request)
+            await self._fetch_layers(self._exchange, info, choose, note, for_rank=request.ranks > 1)
             return ()
 
     async def text_directory(self, model_id: ModelId) -> Path:
@@ -181,26 +193,27 @@ class ModelFiles:
         async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
             return await self._text_cache.fetch(info, self._reader(model_id))
 
+    async def _verify(self, model_id: ModelId, choose: ChoosePieces, progress: Callable[[int, int], None]) -> None:
+        def report(moment: Progress) -> None:
+            trio.from_thread.run_sync(progress, moment.done_bytes, moment.total_bytes)
+
+        watch = cancellable(ProgressObserver(report))
+        await trio.to_thread.run_sync(self._store.verify_pieces, model_id, choose, watch)
+
     async def _fetch_layers(
         self,
         exchange: PieceExchange,
         info: ModelInfo,
-        start: int,
-        end: int,
+        choose: ChoosePieces,
         progress: Callable[[int, int], None],
         *,
         is_spare: bool = False,
-        rank: int = 0,
-        ranks: int = 1,
+        for_rank: bool = False,
     ) -> ModelPart:
-        """Fetch what a seat with layers `[start, end)` needs and is missing here. See `PieceExchange.fetch`."""
-        model_id, layer_count = info.card.model_id, info.card.layer_count
-
-        def choose(index: PieceIndex) -> Sequence[Piece]:
-            return index.needed_by(start, end, layer_count, rank, ranks)
-
+        """Fetch the chosen pieces that are missing here. See `PieceExchange.fetch`."""
+        model_id = info.card.model_id
         holders, reader = self._holders(model_id, info.card.digest), self._reader(model_id)
-        return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=ranks > 1)
+        return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
     async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         info = await self._cards.get(model_id)

@@ -26,6 +26,7 @@ from meshinfer.models.parts import ModelPart, PartStore, StoredPieces, read_piec
 from meshinfer.models.pieces import (
     MAX_INDEX_BYTES,
     PIECE_BYTES,
+    UNUSED,
     Piece,
     PieceIndex,
     bits_of,
@@ -59,7 +60,7 @@ INDEX_WAIT_SECONDS = 60.0
 """How long to wait for a holder that is still indexing the model, at 0.5 GB/s. Then all of the model is copied instead."""
 MAX_HOSTS = 32
 SMALL_NETWORK_SHARE = 0.25
-"""Share of the time for copies that nothing waits for, and for transfers beside an answer. At full speed, the median time between
+"""Share of the time for copies that nothing waits for, and for transfers during an answer. At full speed, the median time between
 tokens was 14 % longer on a small machine; with this share it was unchanged."""
 SPARE_FACTOR = 4
 """Such a copy may use a quarter of the free disk space."""
@@ -234,7 +235,7 @@ class PieceExchange:
         """
         offers = await self._offers(request.info, lambda: [source])
         part = await self._begin(request.info, offers, read_chunk, request.ranks > 1)
-        needed = await trio.to_thread.run_sync(_pieces_of, request, part.index)
+        needed = await trio.to_thread.run_sync(pieces_of_share, request, part.index)
 
         def there(index: PieceIndex) -> list[Piece]:
             held = numbers_in(offers[0].held, len(index.pieces))
@@ -259,7 +260,7 @@ class PieceExchange:
         """
         info, buffer = stored.info, memoryview(bytearray(PIECE_BYTES))
         part = self.parts.begin(info, stored.index, for_rank=request.ranks > 1)
-        needed = _pieces_of(request, part.index)
+        needed = pieces_of_share(request, part.index)
         missing = part.missing([piece for piece in needed if piece.number in stored.held], ProgressObserver())
         need = sum(piece.length for piece in missing)
         self.parts.make_room(need, f"keeping layers of {info.card.model_id}", {*self._in_use(), info.card.digest})
@@ -380,8 +381,9 @@ class PieceExchange:
 # The largest models have 100,000 pieces. To go through them takes a tenth of a second, so these functions run in threads.
 
 
-def _pieces_of(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]:
-    return index.needed_by(share.start, share.end, share.info.card.layer_count, share.rank, share.ranks)
+def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]:
+    unused = [piece for piece in index.pieces if piece.use == UNUSED] if share.keeps_unused else []
+    return (*index.needed_by(share.start, share.end, share.info.card.layer_count, share.rank, share.ranks), *unused)
 
 
 def _missing(part: ModelPart, choose: Callable[[PieceIndex], Sequence[Piece]]) -> tuple[Sequence[Piece], list[Piece]]:

@@ -68,7 +68,7 @@ class _Worker:
         root = Path(fetch.part)
         if (found := read_description(root / "index")) is None:
             raise PeerLost(f"{root} is gone")
-        part = ModelPart(root, *found)
+        part = ModelPart(root, *found, is_new=True)  # the agent says what is held: `held` may list a damaged piece
         pieces = part.index.pieces
         part.count_as_held(numbers_in(fetch.held, len(pieces)))
         wanted = [pieces[number] for number in fetch.wanted]

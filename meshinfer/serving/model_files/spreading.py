@@ -161,13 +161,16 @@ class Spreading:
         card, _ = await self._this_node.card_for_plan(model_id)
         settings = self._this_node.settings
         context = min(settings.context_tokens, card.max_context_tokens or settings.context_tokens)
-        preview = await self._preview(
-            model_id, Workload(context, settings.concurrency), Constraints(exclude=tuple(full))
+        wanted, why = Workload(context, settings.concurrency), "no node is free"
+        for workload in (wanted, *wanted.with_fewer_sessions()):
+            preview = await self._preview(model_id, workload, Constraints(exclude=tuple(full)))
+            if preview.plans:
+                return preview.plans[0].placement.seats
+            why = preview.refusals[0].explanation if preview.refusals else why
+        raise NoRoom(
+            f"this mesh cannot run {model_id}: {why}",
+            do=f"see `meshinfer plan {model_id}`; for a shorter context, start this node with `meshinfer up --context`",
         )
-        if not preview.plans:
-            why = preview.refusals[0].explanation if preview.refusals else "no node is free"
-            raise NoRoom(f"this mesh cannot run {model_id}: {why}", do=f"see `meshinfer plan {model_id}`")
-        return preview.plans[0].placement.seats
 
     async def _info_in_mesh(self, model_id: ModelId) -> ModelInfo | None:
         """The description of a model of which the mesh has all files; None if it has not."""
@@ -239,11 +242,14 @@ class Spreading:
         missing: set[str] = set()
         failures: dict[NodeId, MeshinferError] = {}
         left = len(shares)
+        held = await trio.to_thread.run_sync(self._store.info, info.card.model_id)
+        has_all_files = is_staged or (held is not None and held.card.digest == info.card.digest)
 
         async def take(share: Seat) -> None:
             nonlocal left
+            keeps_unused = has_all_files and share.start == share.rank == 0
             request = ShareRequest(
-                random.getrandbits(63), info, share.start, share.end, is_staged, share.rank, share.ranks
+                random.getrandbits(63), info, share.start, share.end, is_staged, share.rank, share.ranks, keeps_unused
             )
             try:
                 missing.update(await self._take(share.node_id, request))
