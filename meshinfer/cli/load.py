@@ -84,6 +84,8 @@ def load(
                 wish["activations"] = activations
 
             def suits(running: Any) -> bool:
+                if strategy is not None and _has_ranks_on_one_node(running):
+                    return False
                 is_wanted = strategy in {None, running["strategy"]} and draft in {None, running.get("draft")}
                 is_one_stage = running["seats"][0]["end"] == running["layer_count"]  # and sends no activations
                 has_encoding = activations in {None, running.get("activations", "exact")} or is_one_stage
@@ -198,7 +200,11 @@ class Loader:
 
 
 def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:
-    return placement["context_tokens"] >= (context or 0) and placement["concurrency"] >= (concurrency or 0)
+    return context in {None, placement["context_tokens"]} and concurrency in {None, placement["concurrency"]}
+
+
+def _has_ranks_on_one_node(placement: Any) -> bool:
+    return len({(seat["node_id"], seat["start"]) for seat in placement["seats"]}) < len(placement["seats"])
 
 
 def _is_same(placement: Any, wanted: Any) -> bool:

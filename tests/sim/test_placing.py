@@ -427,6 +427,18 @@ def test_refused_replacement_leaves_the_running_placement_alone() -> None:
     simulate(scenario, 2)
 
 
+def test_a_replacement_can_reserve_less() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await one_ready(cluster)
+        serving, model = cluster.nodes[0].serving, cluster.model.model_id
+        less = replace(WORKLOAD, context_tokens=WORKLOAD.context_tokens // 2)
+        preview = await serving.planner.preview(model, less, Constraints(), replaces=True)
+        placed = await serving.planner_client.place(Place(model, less, Constraints(), replaces=True))
+        assert preview.plans[0].placement.context_tokens == placed.placement.context_tokens == less.context_tokens
+
+    simulate(Cluster(random.Random(1)), scenario, 3)
+
+
 def test_replacement_uses_the_memory_of_all_running_instances_and_answers_go_on() -> None:
     async def scenario(cluster: Cluster) -> None:
         before = await one_ready(cluster)

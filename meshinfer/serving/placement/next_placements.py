@@ -220,6 +220,12 @@ def satisfies(placement: Placement, ask: Place) -> bool:
     """Whether `placement` satisfies `ask`: it is the one that `ask` names, or meets its constraints and workload."""
     if ask.placement is not None:
         return placement == ask.placement
+    # A person who changes a placement may want to free memory, or to separate ranks that a repair has put on one node.
+    reserved, wanted = ((each.context_tokens, each.concurrency) for each in (placement, ask.workload))
+    if ask.replaces and (
+        reserved != wanted or len({(s.node_id, s.start) for s in placement.seats}) < len(placement.seats)
+    ):
+        return False
     nodes = set(placement.node_ids)
     allowed = nodes.isdisjoint(ask.constraints.exclude) and nodes <= set(ask.constraints.nodes or nodes)
     held = {node: sum(seat.layers for seat in placement.seats if seat.node_id == node) for node in nodes}

@@ -112,7 +112,7 @@ class PlannerService:
         If no node has the model, the plans are those that will be possible when it has been pulled from the hub.
         """
         card, on_hub = await self._this_node.card_for_plan(model_id)
-        running = self._usable_instance(Place(model_id, workload, constraints))
+        running = self._usable_instance(Place(model_id, workload, constraints, replaces=replaces))
         card = await self._with_draft(card, workload.draft, running)
         topology = self._this_node.mesh.topology()
         for instance in (running,) if running else self._replaceable(model_id) if replaces else ():
