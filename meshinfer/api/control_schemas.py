@@ -160,4 +160,5 @@ class InvitationAnswer(TypedDict):
 
     join_code: str | None
     command: str
+    install_commands: NotRequired[list[str]]
     qr: list[str]

@@ -6,6 +6,7 @@ It is a POST although it changes nothing, so that the code ends up in no cache, 
 from __future__ import annotations
 
 import segno
+import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
@@ -16,6 +17,9 @@ from meshinfer.api.description import described
 from meshinfer.api.errors import Forbidden
 from meshinfer.api.guard import is_loopback
 from meshinfer.config import Settings
+from meshinfer.transport.addresses import dialable_hosts, format_address
+from meshinfer.transport.mesh_key import JoinCode
+from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 
 class InvitationApi:
@@ -42,4 +46,13 @@ class InvitationApi:
             return JSONResponse({"join_code": None, "command": "meshinfer up --open", "qr": []})
         command = f"meshinfer join {code}"
         rows = ["".join("1" if dark else "0" for dark in row) for row in segno.make_qr(command).matrix]
-        return JSONResponse({"join_code": code, "command": command, "qr": rows}, headers={"cache-control": "no-store"})
+        installs = await trio.to_thread.run_sync(_install_commands, code)
+        answer = {"join_code": code, "command": command, "qr": rows, "install_commands": installs}
+        return JSONResponse(answer, headers={"cache-control": "no-store"})
+
+
+def _install_commands(code: str) -> list[str]:
+    """What `meshinfer share` prints on this machine, one line for each of its networks."""
+    path = share_path(JoinCode(tuple(code.split("-"))))
+    hosts = dialable_hosts(("0.0.0.0",), include_loopback=False)  # noqa: S104 - lists addresses, and opens no port
+    return [install_command(format_address(host, SHARE_PORT) + path) for host in hosts]

@@ -72,18 +72,25 @@ def test_everything_that_meshinfer_needs_is_packed_and_no_tool_of_its_developers
 def test_the_address_is_a_page_for_browsers_and_an_installer_for_the_terminal(tmp_path: Path):
     (tmp_path / "install.sh").write_text("#!/bin/sh\n")
     (tmp_path / "wheels.txt").write_text("a.whl\n")
-    with ShareServer(("127.0.0.1", 0), tmp_path, "Python 3.11", lambda _: None) as server:
+    with ShareServer(("127.0.0.1", 0), tmp_path, "Python 3.11", lambda _: None, "/c0de") as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        url = f"http://127.0.0.1:{server.server_port}"
+        root = f"http://127.0.0.1:{server.server_port}"
+        url = f"{root}/c0de"
+        statuses = [
+            httpx.request(method, f"{place}/wheels.txt", trust_env=False).status_code
+            for place in (url, root, f"{root}/c0d")
+            for method in ("GET", "HEAD")
+        ]
         page = httpx.get(url, headers={"accept": "text/html"}, trust_env=False).text
         script = httpx.get(url, trust_env=False).text
         odd = httpx.get(url, headers={"host": "a'; reboot '"}, trust_env=False).text
         server.shutdown()
         thread.join()
+    assert statuses == [200, 200, 403, 403, 403, 403]
     assert f"curl -fsS {url} | sh" in page
     assert script == f"from='{url}'\n#!/bin/sh\n"
-    assert odd.startswith("from='http://areboot'\n")
+    assert odd.startswith("from='http://areboot/c0de'\n")
 
 
 def test_wheels_for_another_python_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

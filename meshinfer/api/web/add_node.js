@@ -39,8 +39,13 @@ export function AddNode() {
             ? html`<p>The join code is <strong class="code-words">${invitation.join_code}</strong>. Whoever has it can join.</p>`
             : html`<p>This mesh is open: every node in the network may join.</p>`
         }
-        <p>On the other laptop, with meshinfer installed (without internet, <code>meshinfer share</code> on this one installs it there):</p>
+        <p>On the other laptop, with meshinfer installed:</p>
         <${Code} language="sh" text=${invitation.join_code ? `${invitation.command}\nmeshinfer up` : invitation.command} />
+        <details>
+          <summary>Install it there without internet</summary>
+          <p>Run <code>meshinfer share</code> on this node. Then type the line that it prints on the other laptop.</p>
+          ${invitation.install_commands?.map((line) => html`<${Code} language="sh" text=${line} />`)}
+        </details>
         <p role="status" class=${joined.length ? "notice good" : "waiting"}>
           ${joined.length ? `${listed(joined.map(nodeName))} joined.` : "Waiting for it to join …"}
         </p>

@@ -16,12 +16,12 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
+from meshinfer.transport.mesh_key import load_or_make
+from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
-
-DEFAULT_PORT = 8000
-"""Easy to type on the other laptop."""
 
 
 def share(
@@ -34,7 +34,8 @@ def share(
     host: Annotated[str, typer.Option("--host", metavar="HOST", help="Address to serve at.")] = "0.0.0.0",  # noqa: S104 - the program is public, and nothing else is served
     port: Annotated[
         int, typer.Option("--port", metavar="PORT", min=0, max=65535, help="Port to serve at. 0: any free port.")
-    ] = DEFAULT_PORT,
+    ] = SHARE_PORT,
+    home: HomeOption = None,
 ) -> None:
     """Install meshinfer on a laptop without internet: prints the line to type there, and serves the files until Ctrl-C.
 
@@ -49,10 +50,13 @@ def share(
     from meshinfer.cli.share.server import ShareServer
     from meshinfer.transport.addresses import dialable_hosts, format_address
 
+    code = load_or_make(home_or_default(home)).code  # without a mesh, a new one for this run
+    assert code is not None
+    path = share_path(code)
     with tempfile.TemporaryDirectory(prefix="meshinfer-share-") as scratch:
         _prepare(Path(scratch))
         try:
-            server = ShareServer((host, port), Path(scratch), _python(), _tell_done)
+            server = ShareServer((host, port), Path(scratch), _python(), _tell_done, path)
         except OSError as error:
             in_use = error.errno == errno.EADDRINUSE
             raise BadInput(
@@ -61,7 +65,8 @@ def share(
             ) from error
         with server:
             addresses = [
-                format_address(each, server.server_port) for each in dialable_hosts((host,), include_loopback=False)
+                format_address(each, server.server_port) + path
+                for each in dialable_hosts((host,), include_loopback=False)
             ]
             _show(addresses)
             with suppress(KeyboardInterrupt):
@@ -108,7 +113,7 @@ def _prepare(directory: Path) -> None:
 def _show(addresses: list[str]) -> None:
     err.print("On the other laptop, in the same network, type this into a terminal:")
     for address in addresses:
-        out.print(f"curl -fsS {address} | sh", soft_wrap=True)
+        out.print(install_command(address), soft_wrap=True)
     out.file.flush()
     err.print(Text("or open the address in its browser and copy the line. Ctrl-C ends this.", style="dim"))
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hmac
 import html
 from collections.abc import Callable
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+
+from meshinfer.transport.share_address import install_command
 
 _PAGE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
@@ -20,15 +23,17 @@ pre {{ padding: 1rem; border: 1px solid; border-radius: 9px; overflow-x: auto; u
 
 
 class ShareServer(ThreadingHTTPServer):
-    """`/` is the installer for programs, and the page for browsers."""
+    """Serves only below `path`, which is the installer for programs, and the page for browsers."""
 
     daemon_threads = True
 
-    def __init__(self, address: tuple[str, int], directory: Path, python: str, on_done: Callable[[str], None]) -> None:
+    def __init__(
+        self, address: tuple[str, int], directory: Path, python: str, on_done: Callable[[str], None], path: str
+    ) -> None:
         """`on_done` is called with the address of each laptop that has fetched the last file."""
         self.installer = (directory / "install.sh").read_bytes()
         self.last = (directory / "wheels.txt").read_text().split()[-1]
-        self.python, self.on_done = python, on_done
+        self.python, self.on_done, self.path = python, on_done, path
 
         class Handler(_Handler):
             def __init__(self, *arguments: Any) -> None:
@@ -38,6 +43,18 @@ class ShareServer(ThreadingHTTPServer):
 
 
 class _Handler(SimpleHTTPRequestHandler):
+    def parse_request(self) -> bool:
+        """Refuse requests outside the server's path, and remove that path from the others."""
+        assert isinstance(self.server, ShareServer)
+        if not super().parse_request():
+            return False
+        first, _, rest = self.path[1:].partition("/")
+        if not hmac.compare_digest(f"/{first}".encode(), self.server.path.encode()):
+            self.send_error(403, "Use the whole address that meshinfer share prints")
+            return False
+        self.path = f"/{rest}"
+        return True
+
     def do_GET(self) -> None:
         share = self.server
         assert isinstance(share, ShareServer)
@@ -48,9 +65,9 @@ class _Handler(SimpleHTTPRequestHandler):
             return
         # The address under which this laptop is known there, in whatever network they share.
         host = self.headers.get("Host") or "{}:{}".format(*self.connection.getsockname()[:2])
-        url = f"http://{host}"
+        url = f"http://{host}{share.path}"
         if "text/html" in self.headers.get("Accept", ""):
-            command = html.escape(f"curl -fsS {url} | sh")
+            command = html.escape(install_command(url))
             self._send(_PAGE.format(command=command, python=share.python).encode(), "text/html; charset=utf-8")
         else:
             self._send(f"from='{_safe(url)}'\n".encode() + share.installer, "text/x-shellscript; charset=utf-8")
