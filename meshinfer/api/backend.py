@@ -32,6 +32,8 @@ class ModelEntry:
     """Live nodes that have its files."""
     instance_state: str
     """State of its instance, such as `ready` or `loading`; empty if it has none."""
+    part_bytes: tuple[tuple[NodeId, int], ...] = ()
+    """Live nodes that store only some layers, each with their size."""
 
 
 @dataclass(frozen=True, slots=True)

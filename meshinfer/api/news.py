@@ -117,7 +117,7 @@ def _sentence(now: _Seen, names: Mapping[NodeId, str], error: str) -> str:
     if now.state == "loading":
         return f"{now.model} is loading on {where}."
     if error:
-        return f"{now.model} stopped: {error}. The next request loads it again."
+        return f"{now.model} stopped: {error}. It is loaded again for running answers and new requests."
     return (
         f"{now.model} is interrupted, because a node with a part of it is gone. It continues when other nodes have the "
         f"memory for that part; `meshinfer plan {now.model}` shows what is missing."

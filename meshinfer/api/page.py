@@ -9,6 +9,7 @@ for the key if that is refused (see `sign_in`).
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 from dataclasses import dataclass
 from importlib import resources
@@ -46,7 +47,7 @@ _HEADERS = {
     "referrer-policy": "no-referrer",
     # Ask each time whether the file changed: the page must match the version of its node.
     "cache-control": "no-cache",
-    "vary": "accept",
+    "vary": "accept, accept-encoding",
 }
 _FOR_GOOD = "public, max-age=31536000, immutable"
 
@@ -56,6 +57,7 @@ class _File:
     content: bytes
     media_type: str
     tag: str
+    compressed: bytes
 
 
 class PageApi:
@@ -105,6 +107,8 @@ class PageApi:
         headers = {**_HEADERS, "etag": file.tag}
         if request.headers.get("if-none-match") == file.tag:
             return Response(status_code=304, headers=headers)
+        if "gzip" in request.headers.get("accept-encoding", ""):
+            return Response(file.compressed, headers=headers | {"content-encoding": "gzip"}, media_type=file.media_type)
         return Response(file.content, headers=headers, media_type=file.media_type)
 
 
@@ -120,4 +124,4 @@ def _read(directory: Traversable, prefix: str = "") -> list[tuple[str, _File]]:
 
 
 def _file(content: bytes, ending: str) -> _File:
-    return _File(content, _TYPES[ending], f'"{hashlib.sha256(content).hexdigest()[:32]}"')
+    return _File(content, _TYPES[ending], f'W/"{hashlib.sha256(content).hexdigest()[:32]}"', gzip.compress(content, 6))

@@ -69,14 +69,17 @@ class ServingBackend:
             for model in card.models:
                 held.setdefault((model.model_id, model.digest), (model.file_bytes, []))[1].append(card.node_id)
         whole = set(held)
-        for card in self.topology().nodes:  # a model of which only parts are left can still be served
-            parts = {(part.model_id, part.digest): part.model_bytes for part in (*card.parts, *card.rank_parts)}
-            for model, model_bytes in parts.items():
-                if model not in whole:
-                    held.setdefault(model, (model_bytes, []))[1].append(card.node_id)
+        in_part: dict[tuple[ModelId, str], list[tuple[NodeId, int]]] = {}
+        for card in self.topology().nodes:
+            parts = {(part.model_id, part.digest): part for part in (*card.parts, *card.rank_parts)}
+            for model, part in parts.items():
+                if not any((each.model_id, each.digest) == model for each in card.models):
+                    in_part.setdefault(model, []).append((card.node_id, part.file_bytes))
+                if model not in whole:  # a model of which only parts are left can still be served
+                    held.setdefault(model, (part.model_bytes, []))[1].append(card.node_id)
         return tuple(
-            ModelEntry(model_id, digest, file_bytes, tuple(nodes), states.get(model_id, ""))
-            for (model_id, digest), (file_bytes, nodes) in sorted(held.items())
+            ModelEntry(*model, file_bytes, tuple(nodes), states.get(model[0], ""), tuple(in_part.get(model, ())))
+            for model, (file_bytes, nodes) in sorted(held.items())
         )
 
     def runners(self) -> tuple[RunnerEntry, ...]:

@@ -59,7 +59,7 @@ def list_models(
         {
             "id": entry.model_id,
             "alias": entry.alias,
-            "size_bytes": entry.size_bytes,
+            "size_bytes": entry.size_bytes if entry.held else sizes.get(entry.model_id, entry.size_bytes),
             "held": entry.held,
             "partial_bytes": entry.partial_bytes,
             "nodes": elsewhere.pop(entry.model_id, []),
@@ -99,7 +99,7 @@ def models_table(rows: list[dict[str, Any]]) -> Table:
                 f"{printable(each['node_name'])} gets it: {transfer_text(each)}" for each in row["transfers"]
             )
         elif row["partial_bytes"] and row["nodes"]:
-            about = f"{format_bytes(row['partial_bytes'])} of it here, the rest on other nodes; `pull` copies that, too"
+            about = f"{format_bytes(row['partial_bytes'])} of its layers here; `pull` stores the whole model"
         elif row["partial_bytes"]:
             about = f"incomplete, {format_bytes(row['partial_bytes'])} here; continue with pull, or delete with rm"
         elif row["nodes"] and not row["held"]:

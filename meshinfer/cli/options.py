@@ -140,6 +140,7 @@ StrategyOption = Annotated[
     typer.Option(
         "--strategy",
         metavar="pipeline|tensor|hybrid",
+        autocompletion=lambda: ["pipeline", "tensor", "hybrid"],
         help="Only this kind of placement: each node has some of the layers, all nodes share every layer, or both.",
         show_default="the fastest",
     ),
@@ -149,6 +150,7 @@ ChannelOption = Annotated[
     typer.Option(
         "--channel",
         metavar="direct|mlx-ring|mlx-jaccl",
+        autocompletion=lambda: ["direct", "mlx-ring", "mlx-jaccl"],
         help="How nodes that run a model together exchange activations. Only direct channels are encrypted; the others need "
         "--trust-lan on each node.",
         show_default="the fastest",

@@ -232,7 +232,8 @@ class LinkProber:
             was_degraded = state.announced.degraded
             news.add(state.update_announced(now))
             if state.announced.degraded != was_degraded:
-                log.warning(
+                log.log(
+                    logging.INFO if was_degraded else logging.WARNING,
                     "the link to %s %s: %s/s, round trip %s",
                     self._topology().called(peer),
                     "has recovered" if was_degraded else "has become worse than half its best",

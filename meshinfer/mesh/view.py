@@ -92,8 +92,8 @@ class View:
         self._own = own
         self._entries: dict[NodeId, _Entry] = {}
         """Announcements of other nodes that had not expired at the last `expire`."""
-        self._expired: dict[NodeId, tuple[CardVersion, float]] = {}
-        """For nodes without an entry: the order of the last announcement, and when it expired."""
+        self._expired: dict[NodeId, tuple[CardVersion, float, str]] = {}
+        """For nodes without an entry: the order of the last announcement, when it expired, and the name in it."""
         self._bytes = 0
 
     # --- writing --------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ class View:
         gone = tuple(node for node, entry in self._entries.items() if self._has_expired(entry, now))
         for node in gone:
             self._drop(node, now)
-        for node, (_, since) in list(self._expired.items()):
+        for node, (_, since, _) in list(self._expired.items()):
             if now - since >= self._bounds.expired_seconds:
                 del self._expired[node]
         return gone
@@ -145,7 +145,9 @@ class View:
         return entry.heard if entry else None
 
     def name(self, node: NodeId) -> str:
-        """The name on `node`'s card; empty if none is held."""
+        """The name on `node`'s card, also if that has expired; empty if none is known."""
+        if node in self._expired:
+            return self._expired[node][2]
         heard = self.get(node)
         return heard.card.name if heard else ""
 
@@ -174,7 +176,7 @@ class View:
         """
         orders = {node: entry.heard.card.order for node, entry in self._entries.items()}
         orders[self._own.author] = self._own.card.order
-        for node, (order, _) in self._expired.items():
+        for node, (order, _, _) in self._expired.items():
             if len(orders) >= self._bounds.max_nodes:
                 break
             orders[node] = order
@@ -245,7 +247,7 @@ class View:
     def _drop(self, node: NodeId, now: float) -> None:
         entry = self._entries.pop(node)
         self._bytes -= entry.heard.size_bytes
-        self._expired[node] = (entry.heard.card.order, now)
+        self._expired[node] = (entry.heard.card.order, now, entry.heard.card.name)
         if len(self._expired) > self._bounds.max_nodes:
             del self._expired[next(iter(self._expired))]  # dicts keep their order: the one that expired first
 

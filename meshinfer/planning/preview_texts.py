@@ -192,6 +192,8 @@ def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:
         )
     if len(other.memory) == len(choice.memory) == 1:
         here, there = other.memory[0], choice.memory[0]
+        if format_bytes(here.free_bytes) == format_bytes(there.free_bytes):
+            return f"{name(topology, here.node_id)} also holds all layers, and is as fast"
         return (
             f"{name(topology, here.node_id)} also holds all layers, but has "
             f"{format_bytes(here.free_bytes)} free instead of {format_bytes(there.free_bytes)}"

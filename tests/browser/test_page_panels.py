@@ -12,7 +12,7 @@ import httpx
 import trio
 from playwright.sync_api import Route, expect
 
-from meshinfer.api.backend import MemberEntry
+from meshinfer.api.backend import MemberEntry, ModelEntry
 from meshinfer.api.recent_warnings import Warned
 from meshinfer.api.sign_in import SignInCookies
 from meshinfer.base.ids import ModelId, NodeId
@@ -40,7 +40,7 @@ def test_a_model_is_loaded_and_unloaded(start_node: Callable[..., Any], open_pag
         page.get_by_role("button", name="Load", exact=True).click()
         expect(page.get_by_text("ready", exact=True)).to_be_visible()
         page.get_by_text("Why there?").click()
-        expect(page.get_by_text("fits", exact=True)).to_be_visible()
+        expect(page.get_by_text("The planner now prefers another one, on laptop-0: fits")).to_be_visible()
         (instance,) = node.backend.instances()
         assert (instance.placement.context_tokens, len(instance.placement.seats)) == (8192, 2)
         page.get_by_role("button", name="Change …").click()
@@ -86,6 +86,16 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
             "Lower the context or the number of answers at once"
         )
         assert page.evaluate(say, "It would fit with --context 2048.") == "It would fit with 2048 tokens of context."
+
+
+def test_layers_of_a_model_are_shown_and_can_be_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node()
+    entry = ModelEntry(ModelId("owner/split"), "digest", GIB, (NODE_IDS[1],), "", ((NODE_IDS[0], 300 * MIB),))
+    node.backend.models = lambda: (entry,)
+    with open_page(node, "#/models") as page:
+        expect(page.get_by_text("laptop-0 (this node): 300 MiB of them")).to_be_visible()
+        expect(page.get_by_role("button", name="Delete split")).to_be_visible()
+        expect(page.get_by_text("Copy to this node")).to_be_visible()
 
 
 def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):

@@ -29,14 +29,14 @@ async def test_the_first_view_is_small_and_loads_only_files_of_the_node(tmp_path
             file = await client.get(f"/{path}")
             assert file.status_code == 200, path
             assert "immutable" in file.headers["cache-control"]
-            size += len(file.content)
+            size += file.num_bytes_downloaded
             if path.endswith(".js"):
                 folder = path.rpartition("/")[0]
                 wanted += [
                     f"{folder}/{name}"
                     for name in re.findall(r'(?:^import|from) ?"\./([^"]+)"', file.text, re.MULTILINE)
                 ]
-        assert size < 150_000
+        assert size < 100_000, "with headers and the first events, a first view has less than 150 KB"
         again = await client.get("/", headers={"if-none-match": page.headers["etag"]})
         assert (again.status_code, again.content) == (304, b"")
         assert (await client.get("/page/main.js")).headers["cache-control"] == "no-cache"

@@ -67,7 +67,7 @@ def test_problem_is_told_with_what_follows(tell):
     tell(card("anna", "ready"), card("ben", "ready"))
 
     (failed,) = tell(card("anna", "ready"), card("ben", "failed", error="out of memory"))
-    assert failed == "tiny stopped: out of memory. The next request loads it again."
+    assert failed == "tiny stopped: out of memory. It is loaded again for running answers and new requests."
 
 
 @pytest.mark.parametrize("error", ["lost contact with seat 1", "lost contact with node …ben."])
@@ -75,7 +75,7 @@ def test_problem_names_the_node(tell, error: str):
     tell(card("anna", "ready"), card("ben", "ready"))
 
     (failed,) = tell(card("anna", "failed", error=error), card("ben", "ready"))
-    assert failed == "tiny stopped: lost contact with ben. The next request loads it again."
+    assert failed == "tiny stopped: lost contact with ben. It is loaded again for running answers and new requests."
 
 
 def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):

@@ -129,6 +129,7 @@ def test_an_expired_announcement_is_not_accepted_again() -> None:
     assert view.live([NodeId("a")], {}, bounds.lifetime_seconds) == {"me"}, "it expires even before `expire` removes it"
     assert view.expire(bounds.lifetime_seconds) == ("a",)
     assert view.merge(announce("a", version=5), 20.0) == "stale", "a neighbour may still hold it"
+    assert view.name(NodeId("a")) == "a", "lost nodes are shown by name"
     assert ("a", 1, 5) in view.known(), "so that the neighbour does not send it"
     assert view.merge(announce("a", version=6), 20.0) == "new"
     view.expire(1e6)

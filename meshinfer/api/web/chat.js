@@ -152,7 +152,7 @@ function Messages({ messages, writing, again, begin, edit }) {
       />`,
     )}
     ${isAway && html`<button type="button" class="round to-end" aria-label="To the end" title="To the end" onClick=${toEnd}><${Icon} name="down" /></button>`}
-    <p class="hidden" role="status">${last?.role === "assistant" && (writing ? "The answer is being written." : "The answer is complete.")}</p>
+    <p class="hidden" role="status">${last?.role === "assistant" && (writing ? "The answer is being written." : last.stopped || last.error ? "The answer has stopped." : "The answer is complete.")}</p>
   </div>`;
 }
 

@@ -141,7 +141,7 @@ function Need({ seat }) {
   return html`<li>
     <span>${nodeName(seat.node_id)}</span>
     <meter min="0" max=${Math.max(free, need)} value=${need} aria-label=${`Memory on ${nodeName(seat.node_id)}`} />
-    <small>${bytes(need)} of ${bytes(free)} free</small>
+    <small>needs ${bytes(need)} of ${bytes(free)}</small>
   </li>`;
 }
 

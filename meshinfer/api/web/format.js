@@ -40,8 +40,8 @@ export function bandwidth(gigabitsPerSecond) {
 }
 
 /** 1, "node" → "1 node"; 2, "node" → "2 nodes". */
-export function count(number, noun) {
-  return `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
+export function count(number, noun, plural = `${noun}s`) {
+  return `${number.toLocaleString("en")} ${number === 1 ? noun : plural}`;
 }
 
 /** ["a", "b", "c"] → "a, b and c". */

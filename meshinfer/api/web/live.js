@@ -1,7 +1,7 @@
 // The state of the mesh, kept current by GET /events. Panels read it with `useLive`.
 
 import { events, onSignedOut, send } from "./api.js";
-import { useEffect, useState } from "./html.js";
+import { nodeNames, useEffect, useState } from "./html.js";
 
 const SILENCE_MS = 12_000; // the node sends something every 5 s
 const RETRY_MS = 1_500;
@@ -150,6 +150,7 @@ function receive(event, first) {
 function publish(changes) {
   state = { ...state, ...changes };
   for (const id of changes.nodes ? inOrder(changes.nodes) : []) {
+    nodeNames.add(changes.nodes[id].name);
     seen.set(id, { name: changes.nodes[id].name, position: seen.get(id)?.position ?? seen.size });
   }
   for (const listener of listeners) listener();

@@ -1,10 +1,10 @@
 // The loaded models: their memory, sessions and layers, and the button that unloads them.
 
 import { call } from "./api.js";
-import { bytes, count, percent, shortModel } from "./format.js";
+import { bytes, count, listed, percent, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { Layers } from "./layers.js";
-import { useLive } from "./live.js";
+import { nodeName, useLive } from "./live.js";
 
 const STATES = {
   placing: ["busy", "memory is being reserved"],
@@ -22,6 +22,13 @@ export function Loaded() {
   </section>`;
 }
 
+const layout = ({ seats }) => seats.map((seat) => `${seat.node_id} ${seat.start} ${seat.end}`).join();
+
+function otherChoice(best) {
+  const nodes = listed([...new Set(best.nodes)].map(nodeName));
+  return `a person or a repair chose this placement, or the mesh has changed since. The planner now prefers another one, on ${nodes}: ${best.reason}`;
+}
+
 /** Why the layers lie where they do, as the planner says it. It is asked when a person wants to know. */
 function Why({ instance }) {
   const [reason, setReason] = useState("");
@@ -31,7 +38,7 @@ function Why({ instance }) {
     const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency });
     try {
       const [best] = (await call("GET", `instance/previews?${query}`)).previews;
-      setReason(best.error ?? best.reason);
+      setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
     } catch (error) {
       setReason(error.message);
     }

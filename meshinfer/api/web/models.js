@@ -29,9 +29,11 @@ function Held({ model }) {
   const [open, setOpen] = useState(false);
   const [problem, setProblem] = useState("");
   const isLoaded = model.instance_state !== "";
-  const isHere = model.node_ids.includes(nodeId);
+  const holders = [...new Set([...model.node_ids, ...Object.keys(model.part_bytes)])];
+  const isHere = holders.includes(nodeId);
+  const part = (id) => id in model.part_bytes && `: ${bytes(model.part_bytes[id])} of them`;
   const remove = () => {
-    const last = model.node_ids.length === 1 ? " No other node has them." : "";
+    const last = model.node_ids.some((id) => id !== nodeId && !part(id)) ? "" : " No other node has the whole model.";
     if (!confirm(`Delete the files of ${shortModel(model.model_id)} from this node?${last}`)) return;
     setProblem("");
     const path = model.model_id.split("/").map(encodeURIComponent).join("/");
@@ -47,16 +49,13 @@ function Held({ model }) {
     </div>
     <p class="where">
       <span class="hint">Files on </span>
-      ${model.node_ids.map((id) => html`<span class="tag" key=${id}>${nodeName(id)}${id === nodeId && " (this node)"}</span>`)}
+      ${holders.map((id) => html`<span class="tag" key=${id}>${nodeName(id)}${id === nodeId && " (this node)"}${part(id)}</span>`)}
     </p>
     <div class="row actions">
       ${isLoaded && html`<a class="button" href="#/chat">Chat</a>`}
       <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>${isLoaded ? "Change …" : "Load …"}</button>
-      ${
-        isHere
-          ? html`<button type="button" class="quiet" aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>`
-          : html`<${Pull} model=${model.model_id} label="Copy to this node" />`
-      }
+      ${(!isHere || part(nodeId)) && html`<${Pull} model=${model.model_id} label="Copy to this node" />`}
+      ${isHere && html`<button type="button" class="quiet" aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>`}
     </div>
     ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
     ${open && html`<${Fit} model=${model} onDone=${() => setOpen(false)} />`}

@@ -24,8 +24,7 @@ export function Picture({ nodes, links, instances: byId, own }) {
   const used = hops(instances);
   const busy = hops(instances.filter(({ seats }) => seats.some((seat) => seat.sessions > 0)));
   // In a column, labels of links that pass a node would cover it.
-  const isLabelled = ({ a, b }) =>
-    ids.length <= LABELLED_NODES && (width >= NARROW || Math.abs(ids.indexOf(a) - ids.indexOf(b)) === 1);
+  const hasSpace = ({ a, b }) => width >= NARROW || Math.abs(ids.indexOf(a) - ids.indexOf(b)) === 1;
   const pairs = joined(links).filter(({ a, b }) => at[a] && at[b] && (ids.length <= AROUND || used.has(key(a, b))));
   return html`<div class="picture" ref=${frame}>
     ${
@@ -36,7 +35,7 @@ export function Picture({ nodes, links, instances: byId, own }) {
       ${pairs.map((pair) => html`<${Line} key=${pair.a + pair.b} from=${at[pair.a]} to=${at[pair.b]} isUsed=${used.has(key(pair.a, pair.b))} isBusy=${busy.has(key(pair.a, pair.b))} isBroken=${pair.blocked} />`)}
       ${ids.map((id) => html`<${Node} key=${id} node=${nodes[id]} at=${at[id]} colour=${nodeColour(id)} isOwn=${id === own} seats=${seatsOf(instances, id)} />`)}
       ${pairs
-        .filter((pair) => isLabelled(pair) || used.has(key(pair.a, pair.b)))
+        .filter((pair) => hasSpace(pair) && (ids.length <= LABELLED_NODES || used.has(key(pair.a, pair.b))))
         .map((pair) => html`<${Label} key=${pair.a + pair.b} pair=${pair} from=${at[pair.a]} to=${at[pair.b]} />`)}
     </svg>`
     }
@@ -87,8 +86,12 @@ const key = (one, other) => [one, other].sort().join(" ");
 function hops(instances) {
   const found = new Set();
   for (const { seats } of instances) {
-    for (let index = 1; index < seats.length; index += 1)
-      found.add(key(seats[index - 1].node_id, seats[index].node_id));
+    for (const one of seats) {
+      // Ranks of a tensor group all exchange sums, and the first one sends to the next stage.
+      const leads = one === seats.find((seat) => seat.start === one.start);
+      for (const other of seats)
+        if (other.start === one.start || (leads && other.start === one.end)) found.add(key(one.node_id, other.node_id));
+    }
   }
   return found;
 }
@@ -111,7 +114,7 @@ function seatsOf(instances, id) {
   return instances.flatMap((one) =>
     one.seats
       .filter((seat) => seat.node_id === id)
-      .map((seat) => ({ ...seat, model: one.model_id, layers: one.placement.layer_count })),
+      .map((seat) => ({ ...seat, model: one.model_id, ranks: one.seats.filter(({ start }) => start === seat.start).length })),
   );
 }
 
@@ -134,7 +137,7 @@ function Node({ node, at, colour, isOwn, seats }) {
   const inner = BOX.width - 24;
   const used = node.memory_bytes ? 1 - node.memory_free_bytes / node.memory_bytes : 0;
   const layers = seats[0]
-    ? `layers ${seats[0].start}–${seats[0].end - 1}, ${shortModel(seats[0].model)}`
+    ? `${seats[0].ranks > 1 ? `1/${seats[0].ranks} of` : "layers"} ${seats[0].start}–${seats[0].end - 1}, ${shortModel(seats[0].model)}`
     : node.accelerator;
   return html`<g class=${`node ${colour} ${node.leaving ? "leaving" : ""}`} transform=${`translate(${left} ${top})`}>
     <title>${node.name}: ${layers}</title>
