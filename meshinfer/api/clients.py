@@ -28,7 +28,7 @@ _AGENT_HINT = (
 class Client:
     title: str
     language: str
-    """Of the template. `settings` are fields of a form."""
+    """Language of the template. `settings` are fields of a form."""
     template: str
     hint: str = ""
 

@@ -246,7 +246,7 @@ class ControlApi:
         deadline = self._settings.request_deadline_seconds
         try:
             with trio.fail_after(deadline):
-                instance = await self._first_with_room(places) or await self._backend.place(last)
+                instance = await self._first_that_fits(places) or await self._backend.place(last)
         except (NoRoom, Refused) as error:
             return JSONResponse({**openai_body(error), "refusals": await self._refusals(last)}, 409, headers_of(error))
         except trio.TooSlowError:
@@ -266,7 +266,7 @@ class ControlApi:
             }
         )
 
-    async def _first_with_room(self, places: Sequence[Place]) -> Instance | None:
+    async def _first_that_fits(self, places: Sequence[Place]) -> Instance | None:
         for place in places:
             with suppress(NoRoom):
                 return await self._backend.place(place)

@@ -27,7 +27,7 @@ class Description:
     """The JSON of a successful response."""
     status: int = 200
     media_types: tuple[str, ...] = (JSON,)
-    """Of a successful response. `answer` describes only the JSON."""
+    """Media types of a successful response. `answer` describes only the JSON."""
     others: Mapping[int, Any] = field(default_factory=dict[int, Any])
     """The JSON of responses with another status that are not errors in the protocol's form."""
 

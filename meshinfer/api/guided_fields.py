@@ -64,7 +64,9 @@ class GuidedFields(Strict):
         found = {name: form for name, form in given.items() if form is not None}
         if len(found) > 1:
             one, other, *_ = found
-            raise BadParameter(other, f"'{other}' is given beside '{one}'", expected="one format for the answer")
+            raise BadParameter(
+                other, f"'{other}' cannot be combined with '{one}'", expected="one format for the answer"
+            )
         return next(iter(found.values()), None)
 
 

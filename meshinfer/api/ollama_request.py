@@ -40,7 +40,7 @@ from meshinfer.api.validation import bad_parameter, shown
 _Model = TypeVar("_Model", bound=Tolerant)
 
 DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
-"""Ollama's. In other protocols, the model's own suggestions apply."""
+"""Ollama's default sampling. In other protocols, the model's own suggestions apply."""
 
 THINK_LEVELS = ("low", "medium", "high", "max")
 

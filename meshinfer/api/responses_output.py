@@ -30,7 +30,7 @@ class _Form:
 
     item: Mapping[str, Any]
     prefix: str
-    """Of the item's id."""
+    """Prefix of the item's id."""
     parts: str
     """The field of the item with its parts. There is only one part."""
     part: Mapping[str, Any]

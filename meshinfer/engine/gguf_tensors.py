@@ -43,7 +43,7 @@ class GgufTensors:
 
     parts: Sequence[Path]
     headers: Sequence[GgufHeader]
-    """Of each part."""
+    """The header of each part."""
     architecture: Architecture
     keep_blocks: bool
     """Quantised tensors keep their bytes. Otherwise they become MLX's own quantisation."""

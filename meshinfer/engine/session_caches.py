@@ -223,7 +223,7 @@ class SessionTable:
             return best.copy()
         return best
 
-    def make_room(self, growing: int = 0, step_tokens: int = 0) -> None:
+    def evict_to_fit(self, growing: int = 0, step_tokens: int = 0) -> None:
         """Drop kept caches and logs until they leave enough memory for the running sessions. Promised logs stay.
 
         Args:

@@ -259,7 +259,7 @@ class Stepper:
         cut_entry(entry, length, self.caches.fresh)
         trace.cut(length)
         self.caches.adopt(control.cache, entry, number)
-        self.sessions.make_room()  # before `promised` is set: a log that is promised must fit
+        self.sessions.evict_to_fit()  # before `promised` is set: a log that is promised must fit
         trace.promised = bool(trace.tokens) and trace.log is not None
         return Kept(len(trace.tokens), entry.lowest, replays=trace.promised)
 
@@ -350,7 +350,7 @@ class Stepper:
         for number, _, _ in control.rows:
             if trace := self.sessions.running(number):
                 trace.batch = 0 if control.recalls or control.parts else control.cache
-        self.sessions.make_room(control.cache, length)
+        self.sessions.evict_to_fit(control.cache, length)
         if not (control.operations or ended):  # most steps
             return
         lengths = self.sessions.positions() | {number: len(trace.tokens) for number, trace in ended.items()}
@@ -363,7 +363,7 @@ class Stepper:
         for number, caches in kept.items():
             self.sessions.keep_one(ended[number], caches)
         if kept:
-            self.sessions.make_room(control.cache, length)
+            self.sessions.evict_to_fit(control.cache, length)
 
     def _update_traces(self, control: StepControl, tokens: mx.array, outputs: Any, cache: Any) -> None:
         """Update the traces of the step's sessions."""
@@ -388,7 +388,7 @@ class Stepper:
             sizes = [_sizes(own, self._context_tokens, in_flight) for own in self.stage.own_caches(cache)]
             self.sessions.token_bytes = sum(per_token for per_token, _ in sizes)
             self.sessions.fixed_bytes = sum(fixed for _, fixed in sizes)
-        self.sessions.make_room()
+        self.sessions.evict_to_fit()
 
     def _one_session(self, control: StepControl) -> tuple[int, Trace]:
         numbers = [number for number, _, _ in control.rows]

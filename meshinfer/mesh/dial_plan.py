@@ -122,8 +122,8 @@ class DialPlan:
                 dials.append(Dial(None, (seed,)))
         dials += self._due_among(wanted.neighbours, connected, now, len(wanted.neighbours))
         strangers_busy = sum(node in self._busy for node in wanted.strangers)
-        room = max(0, wanted.strangers_at_once - strangers_busy)
-        return dials + self._due_among(wanted.strangers, connected, now, room)
+        free_slots = max(0, wanted.strangers_at_once - strangers_busy)
+        return dials + self._due_among(wanted.strangers, connected, now, free_slots)
 
     def is_busy(self, node: NodeId) -> bool:
         """True while an attempt to reach `node` is in progress."""

@@ -101,10 +101,10 @@ class FarLinks:
             is_new = target not in self._wanted
             self._wanted[target] = None
             self._wanted.move_to_end(target)
-            has_room = len(connected) < FULL_MESH_NODES + MAX_WANTED
+            has_capacity = len(connected) < FULL_MESH_NODES + MAX_WANTED
             if is_new and target in connected:
                 self._on_more_to_tell()
-            elif is_new and has_room and target in self._topology().by_id:
+            elif is_new and has_capacity and target in self._topology().by_id:
                 self._dial(target)
         while len(self._wanted) > MAX_WANTED:
             self._wanted.popitem(last=False)

@@ -16,10 +16,10 @@ import trio
 
 from meshinfer.base.suspension import suspended_seconds
 from meshinfer.base.ticks import next_tick
+from meshinfer.mesh.after_suspend import Resuming
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_events import Connected, Effect, Event, Late, PingAnswered, TimePassed
-from meshinfer.mesh.resuming import Resuming
 
 log = logging.getLogger(__name__)
 

@@ -112,7 +112,7 @@ class View:
             return "stale"
         if author in self._expired and heard.card.order <= self._expired[author][0]:
             return "stale"
-        if not self._make_room(heard, old, now):
+        if not self._evict_to_fit(heard, old, now):
             return "full"
         self._expired.pop(author, None)
         self._entries[author] = _Entry(heard, now)
@@ -251,7 +251,7 @@ class View:
         if len(self._expired) > self._bounds.max_nodes:
             del self._expired[next(iter(self._expired))]  # dicts keep their order: the one that expired first
 
-    def _make_room(self, heard: Heard, old: _Entry | None, now: float) -> bool:
+    def _evict_to_fit(self, heard: Heard, old: _Entry | None, now: float) -> bool:
         """Whether `heard` fits, after dropping expired announcements if necessary. Live nodes are never dropped."""
         if self._fits(heard, old):
             return True

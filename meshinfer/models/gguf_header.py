@@ -41,9 +41,9 @@ class GgufHeader:
     metadata: Mapping[str, Any]
     tensor_types: Mapping[str, int]
     shapes: Mapping[str, tuple[int, ...]]
-    """Of each tensor, the slowest dimension first."""
+    """Shape of each tensor, the slowest dimension first."""
     offsets: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Of each tensor's first byte in the file."""
+    """Offset of each tensor's first byte in the file."""
 
     def tensor_bytes(self) -> int:
         """Size of all tensors together. Those of an unknown type count as nothing."""

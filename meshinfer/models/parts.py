@@ -361,12 +361,12 @@ class PartStore:
         return part
 
     def free_bytes(self, in_use: Collection[str]) -> int:
-        """Disk space that `make_room` can provide."""
+        """Disk space that `evict_to_fit` can provide."""
         unused = sum(part.size_bytes for part in self.all() if part.info.card.digest not in in_use)
         exists = next(place for place in (self.root, *self.root.parents) if place.exists())
         return shutil.disk_usage(exists).free + unused
 
-    def make_room(self, need_bytes: int, what: str, in_use: Collection[str]) -> None:
+    def evict_to_fit(self, need_bytes: int, what: str, in_use: Collection[str]) -> None:
         """Delete parts that were not used for the longest time until the disk has `need_bytes` free.
 
         `in_use` are digests of models that must stay.

@@ -40,7 +40,7 @@ class AgentConnection:
         self._progress = progress
         self._outbox: queue.Queue[RunnerMessage | None] = queue.Queue(_OUTBOX_MESSAGES)
         self._descriptors: deque[int] = deque()
-        """Of sockets that came with messages and were not taken yet."""
+        """Descriptors of sockets that came with messages and were not taken yet."""
         self._exit_code = 0
         self._sends_heartbeats = False
 

@@ -50,13 +50,13 @@ class StepTimeout:
     def __init__(self, stages: int) -> None:
         self._stages = stages
         self._decode = _Mean()
-        """Of a step, through all stages."""
+        """Mean time of a decode step through all stages."""
         self._prefill = _Mean()
-        """Of one token, in one stage."""
+        """Mean time of one prompt token in one stage."""
         self._chunk_seconds = 0.0
         """The longest time of a prefill step through all stages."""
         self._expected_seconds = 0.0
-        """Of one token in the first stage, measured by its warm-up."""
+        """Time of one token in the first stage, measured by its warm-up."""
 
     def expect(self, seconds_per_token: float) -> None:
         self._expected_seconds = seconds_per_token

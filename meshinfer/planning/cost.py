@@ -156,7 +156,7 @@ class SpeedSummary:
     """
 
     output_tokens: Tokens
-    """Of a typical request."""
+    """Answer length of a typical request."""
     concurrency: Tokens
     ttft_seconds: Seconds
     tpot_seconds: Seconds

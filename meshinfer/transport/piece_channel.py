@@ -48,7 +48,7 @@ QUEUED_BYTES = 128 * 1024
 makes transfers slower if this machine is busy."""
 _COUNT = struct.Struct(">I")
 _MIN_RTT_OFFSET = 148
-"""Of `tcpi_min_rtt`, in microseconds, in Linux's `struct tcp_info`."""
+"""Offset of `tcpi_min_rtt`, in microseconds, in Linux's `struct tcp_info`."""
 
 _MEASURED_BYTES = 4 * 1024 * 1024
 """The rate is measured over this much, which takes 34 ms at 1 Gbit/s. Many pieces are smaller."""

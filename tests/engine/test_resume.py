@@ -137,7 +137,7 @@ def test_without_a_log_the_previous_stage_computes_again():
     answers, _ = without_loss("llama")
     pipeline = FragilePipeline("llama", [Loss(first_steps("llama")["late"], 2, 2)])
     for stage in pipeline.stages:
-        stage.sessions.make_room = partial(no_logs, stage.sessions)  # type: ignore[method-assign]
+        stage.sessions.evict_to_fit = partial(no_logs, stage.sessions)  # type: ignore[method-assign]
     assert pipeline.run(SESSIONS) == answers
     assert min(recomputed(pipeline)) == max(recomputed(pipeline)) > 0
 
@@ -202,7 +202,7 @@ def test_longest_logs_are_dropped_first_except_promised_ones():
 
     def logged(token_bytes: int) -> list[bool]:
         keeper.token_bytes = token_bytes
-        keeper.make_room()  # 9 of 36 tokens are left: in a micro-batch, all are as long as the longest
+        keeper.evict_to_fit()  # 9 of 36 tokens are left: in a micro-batch, all are as long as the longest
         return [trace.log is not None for trace in traces]
 
     assert logged(22) == [True, True, True]  # 190 of 198 bytes
@@ -221,7 +221,7 @@ def test_dropped_sessions_free_their_logs_once():
         log._data = [bytearray(size)]
         trace = Trace(SessionId(f"{number:032x}"), tokens=[number] * 8, log=log)
         keeper.keep_one(trace, Entry([], []), is_interrupted=True)
-    keeper.make_room()
+    keeper.evict_to_fit()
     assert (keeper.kept, keeper.size_bytes) == (1, 0)
 
 

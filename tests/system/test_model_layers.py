@@ -208,10 +208,10 @@ async def test_unused_parts_make_room(nodes: dict[NodeId, Node], monkeypatch: py
     free = {"bytes": 10}
     monkeypatch.setattr("shutil.disk_usage", lambda _: type("Usage", (), {"free": free["bytes"]}))
     with pytest.raises(NoRoom):
-        ben.parts.make_room(100, "a test", {info_of(anna).card.digest})
+        ben.parts.evict_to_fit(100, "a test", {info_of(anna).card.digest})
     assert part.root.exists()
     with pytest.raises(NoRoom):
-        ben.parts.make_room(100, "a test", ())
+        ben.parts.evict_to_fit(100, "a test", ())
     assert not part.root.exists()
 
 

@@ -288,7 +288,7 @@ async def test_a_node_with_a_full_disk_gets_no_share(
     def full(*_: object) -> None:
         raise NoRoom("the disk of ben is full")
 
-    monkeypatch.setattr(node(nodes, "ben").parts, "make_room", full)
+    monkeypatch.setattr(node(nodes, "ben").parts, "evict_to_fit", full)
     anna = node(nodes, "anna")
     await anna.spreading.spread(MODEL, lambda _: None)
     assert (layers(anna), layers(node(nodes, "ben")), layers(node(nodes, "chris"))) == (((0, 2),), (), ((2, 4),))
@@ -302,7 +302,7 @@ async def test_full_disks_are_named_if_the_other_nodes_do_not_suffice(
         raise NoRoom("the disk is full")
 
     del nodes[NodeId("chris")]
-    monkeypatch.setattr(node(nodes, "ben").parts, "make_room", full)
+    monkeypatch.setattr(node(nodes, "ben").parts, "evict_to_fit", full)
     with pytest.raises(NoRoom, match="ben: the disk is full"):
         await node(nodes, "anna").spreading.spread(MODEL, lambda _: None)
 

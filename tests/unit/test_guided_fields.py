@@ -46,5 +46,5 @@ def test_each_field_asks_for_its_format(fields: dict[str, Any], wanted: AnswerFo
 
 
 def test_two_formats_are_refused():
-    with pytest.raises(BadParameter, match="'guided_regex' is given beside 'guided_json'"):
+    with pytest.raises(BadParameter, match="'guided_regex' cannot be combined with 'guided_json'"):
         format_of(guided_json=SCHEMA, guided_regex="a+")

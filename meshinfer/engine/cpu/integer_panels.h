@@ -1,6 +1,6 @@
 // Products of many inputs with blocks of GGUF files and with MLX's packed integers of 4 or 8 bits, for prompts.
 //
-// Inputs are rounded to 16 bits, as few ones are, because SSE, AVX2 and VNNI multiply twice as many integers of that size as
+// Inputs are rounded to 16 bits, as in decode steps, because SSE, AVX2 and VNNI multiply twice as many integers of that size as
 // float32 at once. A panel has the weights of some rows as pairs of integers. For each scale, a sum of products becomes float32.
 #pragma once
 #include "weights.h"

@@ -100,7 +100,7 @@ class InputsOfPacked {
       for (int i = 0, size = R * groups * SIZE, next = std::max(AHEAD_SCALES, size); i < size; i += 64)
         __builtin_prefetch(scales + next + i), __builtin_prefetch(biases + next + i);
       Lanes total[M][R] = {};
-      // Weights are fetched in their order in memory. In that of their use, large matrices take 1.4 times as long.
+      // Weights are fetched in memory order. Fetching in order of use takes 1.4 times as long for large matrices.
       const char* ahead = values + std::max<int64_t>(AHEAD, R * w.pitch);
       for (int first = 0; first < steps_; first += W) {
         alignas(64) float factors[M][R][W];

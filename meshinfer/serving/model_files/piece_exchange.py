@@ -206,7 +206,7 @@ class PieceExchange:
             need = sum(piece.length for piece in missing)
             require_free(part.root, SPARE_FACTOR * need, f"a second copy of layers of {info.card.model_id}")
         else:
-            await self._make_room(part, missing)
+            await self._evict_to_fit(part, missing)
         while missing:
             left = sum(piece.length for piece in missing)
             report = partial(_report, progress, total - left, total)
@@ -242,7 +242,7 @@ class PieceExchange:
             return [piece for piece in needed if piece.number in held]
 
         _, missing = await trio.to_thread.run_sync(_missing, part, there)
-        await self._make_room(part, missing)
+        await self._evict_to_fit(part, missing)
         if missing:
             total = sum(piece.length for piece in needed)
             done = total - sum(piece.length for piece in needed if piece.number not in part.held)
@@ -263,7 +263,7 @@ class PieceExchange:
         needed = pieces_of_share(request, part.index)
         missing = part.missing([piece for piece in needed if piece.number in stored.held], ProgressObserver())
         need = sum(piece.length for piece in missing)
-        self.parts.make_room(need, f"keeping layers of {info.card.model_id}", {*self._in_use(), info.card.digest})
+        self.parts.evict_to_fit(need, f"keeping layers of {info.card.model_id}", {*self._in_use(), info.card.digest})
         with disk_errors(part.root):
             for piece in missing:
                 read_piece(stored, piece, buffer)
@@ -299,10 +299,10 @@ class PieceExchange:
             )
             await fetch_in_calls(part.info, part, pieces, read_chunk, report)
 
-    async def _make_room(self, part: ModelPart, missing: Sequence[Piece]) -> None:
+    async def _evict_to_fit(self, part: ModelPart, missing: Sequence[Piece]) -> None:
         need, card = sum(piece.length for piece in missing), part.info.card
         what = f"fetching layers of {card.model_id}"
-        await trio.to_thread.run_sync(self.parts.make_room, need, what, {*self._in_use(), card.digest})
+        await trio.to_thread.run_sync(self.parts.evict_to_fit, need, what, {*self._in_use(), card.digest})
 
     async def _offers(self, info: ModelInfo, holders: Callable[[], Collection[NodeId]]) -> list[Holder]:
         """Channels to the nodes that have pieces of the model. Waits a while for nodes that are silent or indexing it.

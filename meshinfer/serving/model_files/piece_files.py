@@ -19,7 +19,7 @@ class PieceFiles:
 
     paths: tuple[str, ...]
     lengths: tuple[tuple[int, ...], ...]
-    """Of the pieces of each file, in order."""
+    """Lengths of the pieces of each file, in order."""
     divided: tuple[tuple[DividedTensor, ...], ...]
     """The tensors of each file that are divided in several blocks. Empty if the file is grouped."""
     held: bytes

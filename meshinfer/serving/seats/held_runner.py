@@ -24,7 +24,7 @@ class HeldRunner:
     connecting: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancels the task that opens the channel which this seat dials."""
     card: ModelCard | None = None
-    """Of its model."""
+    """The card of its model."""
     heartbeat: Heartbeat | None = None
     loads: bool = True
     """Its layers are not all in memory yet."""

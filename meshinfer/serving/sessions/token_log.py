@@ -18,7 +18,7 @@ class TokenLog:
 
     emitted: list[int] = field(default_factory=list[int])
     model_digest: str = ""
-    """Of the weights that generated them."""
+    """Digest of the weights that generated the tokens."""
     reserved: Workload | None = None
     """Context and concurrency of the placement that the answer ran on last."""
     instance: Instance | None = None

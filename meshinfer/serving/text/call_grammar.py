@@ -17,7 +17,7 @@ from meshinfer.serving.text.json_schema import closed
 from meshinfer.serving.text.lark import Lark, json_value
 
 MOST_CALLS = 32
-"""Of one answer. Small models repeat a call until their last token if they may."""
+"""Maximum number of calls in one answer. Small models repeat a call until their last token if they may."""
 _ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
 _OTHER_TYPES = ("number", "boolean", "null", "array", "object")
 

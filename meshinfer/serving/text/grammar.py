@@ -32,7 +32,7 @@ STACK_BYTES = 256 * 1024 * 1024
 """Stack of the threads that compile. llguidance recurses: with the usual 8 MB, a schema in which 1,000 definitions refer to
 each other ends the process. Only what is used takes memory."""
 MAX_LEXER_STATES = 50_000
-"""Of 1 to 2 kB each, for every grammar."""
+"""Limit for each grammar. A state takes 1 to 2 kB."""
 JSON_OPTIONS: Mapping[str, Any] = {
     # Without a limit, small models write spaces between the parts of a JSON text until their last token.
     "whitespace_pattern": r"[ ]|\n([ ]{0,20}|\t{0,10})",

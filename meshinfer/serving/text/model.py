@@ -62,7 +62,7 @@ MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
-"""Of the suggestions that are followed. A repetition penalty is not: it would change answers at temperature 0."""
+"""Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change answers at temperature 0."""
 
 _REASONING_MARKERS = (
     ("<think>", "</think>"),
@@ -70,7 +70,7 @@ _REASONING_MARKERS = (
     ("<seed:think>", "</seed:think>"),
     ("<thought>", "</thought>"),
 )
-"""Of models that mlx-lm does not recognise: their template names the markers, or others than it knows are tokens."""
+"""Reasoning markers for models that mlx-lm does not recognise. They are looked for in the template and the vocabulary."""
 
 
 class TextModel(TextSide):

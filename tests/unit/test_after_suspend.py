@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.base.suspension import suspended_seconds
-from meshinfer.mesh.resuming import ALONE_SECONDS, HELD_DEAD_SECONDS, RESUMING_SECONDS, STALE_SECONDS, Resuming
+from meshinfer.mesh.after_suspend import ALONE_SECONDS, HELD_DEAD_SECONDS, RESUMING_SECONDS, STALE_SECONDS, Resuming
 
 
 def test_a_node_is_resuming_until_it_hears_from_another_one() -> None:
