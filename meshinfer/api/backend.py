@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
@@ -32,7 +32,7 @@ class ModelEntry:
     """Live nodes that have its files."""
     instance_state: str
     """State of its instance, such as `ready` or `loading`; empty if it has none."""
-    part_bytes: tuple[tuple[NodeId, int], ...] = ()
+    part_bytes: dict[NodeId, int] = field(default_factory=dict[NodeId, int], hash=False)
     """Live nodes that store only some layers, each with their size."""
 
 

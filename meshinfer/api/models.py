@@ -103,5 +103,5 @@ def entry_to_json(entry: ModelEntry) -> dict[str, Any]:
         "file_bytes": entry.file_bytes,
         "node_ids": list(entry.node_ids),
         "instance_state": entry.instance_state,
-        "part_bytes": dict(entry.part_bytes),
+        "part_bytes": entry.part_bytes,
     }

@@ -69,16 +69,16 @@ class ServingBackend:
             for model in card.models:
                 held.setdefault((model.model_id, model.digest), (model.file_bytes, []))[1].append(card.node_id)
         whole = set(held)
-        in_part: dict[tuple[ModelId, str], list[tuple[NodeId, int]]] = {}
+        in_part: dict[tuple[ModelId, str], dict[NodeId, int]] = {}
         for card in self.topology().nodes:
             parts = {(part.model_id, part.digest): part for part in (*card.parts, *card.rank_parts)}
             for model, part in parts.items():
                 if not any((each.model_id, each.digest) == model for each in card.models):
-                    in_part.setdefault(model, []).append((card.node_id, part.file_bytes))
+                    in_part.setdefault(model, {})[card.node_id] = part.file_bytes
                 if model not in whole:  # a model of which only parts are left can still be served
                     held.setdefault(model, (part.model_bytes, []))[1].append(card.node_id)
         return tuple(
-            ModelEntry(*model, file_bytes, tuple(nodes), states.get(model[0], ""), tuple(in_part.get(model, ())))
+            ModelEntry(*model, file_bytes, tuple(nodes), states.get(model[0], ""), in_part.get(model, {}))
             for model, (file_bytes, nodes) in sorted(held.items())
         )
 

@@ -90,7 +90,7 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
 
 def test_layers_of_a_model_are_shown_and_can_be_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node()
-    entry = ModelEntry(ModelId("owner/split"), "digest", GIB, (NODE_IDS[1],), "", ((NODE_IDS[0], 300 * MIB),))
+    entry = ModelEntry(ModelId("owner/split"), "digest", GIB, (NODE_IDS[1],), "", {NODE_IDS[0]: 300 * MIB})
     node.backend.models = lambda: (entry,)
     with open_page(node, "#/models") as page:
         expect(page.get_by_text("laptop-0 (this node): 300 MiB of them")).to_be_visible()

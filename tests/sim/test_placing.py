@@ -436,7 +436,7 @@ def test_a_replacement_can_reserve_less() -> None:
         placed = await serving.planner_client.place(Place(model, less, Constraints(), replaces=True))
         assert preview.plans[0].placement.context_tokens == placed.placement.context_tokens == less.context_tokens
 
-    simulate(Cluster(random.Random(1)), scenario, 3)
+    simulate(scenario, 3)
 
 
 def test_replacement_uses_the_memory_of_all_running_instances_and_answers_go_on() -> None:

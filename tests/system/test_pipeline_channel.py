@@ -91,7 +91,10 @@ def test_frames_stay_in_order_while_the_peer_reads_slowly(pair: Pair):
 def test_an_unexpected_error_in_a_thread_ends_the_channel(pair: Pair, error: Exception):
     """Otherwise the channel would look healthy, and others would wait for frames that never come."""
 
+    failed: list[threading.Thread] = []
+
     def deliver(_frame: Frame) -> None:
+        failed.append(threading.current_thread())
         raise error
 
     sender, receiver = Seen(), Seen()
@@ -100,6 +103,7 @@ def test_an_unexpected_error_in_a_thread_ends_the_channel(pair: Pair, error: Exc
     out.send(Frame(FrameKind.STEP, 1, 1, b""))
     assert type(error).__name__ in receiver.ends.get(timeout=PATIENCE)
     assert sender.ends.get(timeout=PATIENCE)
+    failed[0].join(PATIENCE)  # otherwise pytest reports the error in the next test
 
 
 def test_finish_sends_the_outbox_first(pair: Pair):
