@@ -188,6 +188,10 @@ def test_the_lines_for_a_client_have_this_nodes_address_and_model(
         expect(lines).to_contain_text(f"{node.url}/v1")
         expect(lines).to_contain_text("fake/tiny")
         expect(lines).to_contain_text("YOUR_API_KEY")
+        page.get_by_label("Key in these lines").fill("a'b\"c")
+        expect(lines).to_contain_text('api_key="a\'b\\"c"')
+        page.get_by_label("Client").select_option("curl")
+        expect(lines).to_contain_text("Bearer a'\\''b\"c'")
 
 
 def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
@@ -201,6 +205,8 @@ def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
         page.get_by_label("API key").fill("s3cret")
         page.keyboard.press("Enter")
         expect(page.get_by_text("3 nodes")).to_be_visible()
+        page.get_by_role("link", name="Connect", exact=True).click()
+        expect(page.locator("pre").last).to_contain_text("Bearer s3cret")
         page.get_by_role("button", name="Sign out").click()
         expect(page.get_by_label("API key")).to_be_visible()
     link = SignInCookies("s3cret").new_link()
@@ -209,6 +215,7 @@ def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
         assert link not in page.url
     with open_page(node, f"#sign-in={link}") as page:
         expect(page.get_by_label("API key")).to_be_visible()
+        expect(page.get_by_role("alert")).to_contain_text("link was used before")
 
 
 def test_a_lost_node_is_told_with_the_age_of_what_is_shown(

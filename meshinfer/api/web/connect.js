@@ -7,22 +7,31 @@ import { Code } from "./code.js";
 import { shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { useLive } from "./live.js";
+import { typed } from "./sign_in.js";
 
 const USUAL_AGENT_CONTEXT = 32768;
 
+/** A value for the quotes that templates in this language put around it. */
+function escaped(value, language) {
+  if (language === "settings") return value;
+  return language === "sh" ? value.replaceAll("'", "'\\''") : JSON.stringify(value).slice(1, -1);
+}
+
 /** A template of `api/clients.py` with the values of this node. */
-const fill = (template, values) => template.replace(/\{(address|model|key|context)\}/g, (_, name) => values[name]);
+const fill = (template, values, language = "settings") =>
+  template.replace(/\{(address|model|key|context)\}/g, (_, name) => escaped(String(values[name]), language));
 
 export function Connect() {
   const { models, instances, keyNeeded } = useLive();
   const ids = Object.keys(models).sort();
   const [chosen, setChosen] = useState("");
   const [client, setClient] = useState(0);
+  const [ownKey, setOwnKey] = useState(typed.key);
   const model = chosen || usualModel(models, instances) || "llama-3.2-1b";
   const address = new URL(".", location.href).href.replace(/\/$/, "");
   const loaded = Object.values(instances).find((one) => one.model_id === model);
   const context = loaded?.placement.context_tokens ?? USUAL_AGENT_CONTEXT;
-  const key = keyNeeded ? "YOUR_API_KEY" : "unused";
+  const key = keyNeeded ? ownKey || "YOUR_API_KEY" : "unused";
   const { language, template, hint } = CLIENTS[client];
   const values = { address, model, key, context };
   return html`<div class="page">
@@ -41,10 +50,14 @@ export function Connect() {
             ${(ids.length ? ids : [model]).map((id) => html`<option value=${id}>${shortModel(id)}</option>`)}
           </select>
         </label>
+        ${keyNeeded && html`<label>Key in these lines
+          <input type="password" autocomplete="current-password" value=${ownKey}
+            onInput=${(event) => setOwnKey((typed.key = event.target.value))} />
+        </label>`}
       </div>
-      <${Code} text=${fill(template, values)} language=${language} />
-      ${hint && html`<p>${fill(hint, values)}</p>`}
-      ${keyNeeded && html`<p>Replace <code>YOUR_API_KEY</code> by the key that was given to <code>--api-key</code>.</p>`}
+      <${Code} text=${fill(template, values, language)} language=${language} />
+      ${hint && html`<p>${fill(hint, { ...values, key: `'${escaped(key, "sh")}'` })}</p>`}
+      ${keyNeeded && !ownKey && html`<p>Type the key that was given to <code>--api-key</code>. The node does not send it to browsers.</p>`}
     </section>
   </div>`;
 }

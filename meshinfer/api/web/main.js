@@ -2,7 +2,6 @@
 // A panel is one module with one component. To add one: write it, and name it in PANELS.
 
 import { Activity } from "./activity.js";
-import { call } from "./api.js";
 import { Chat } from "./chat.js";
 import { Connect } from "./connect.js";
 import { ago, bytes, count } from "./format.js";
@@ -11,7 +10,7 @@ import { Icon } from "./icons.js";
 import { reconnect, start, useLive } from "./live.js";
 import { Mesh } from "./mesh.js";
 import { Models } from "./models.js";
-import { SignIn, signInByLink } from "./sign_in.js";
+import { SignIn, signInByLink, signOut } from "./sign_in.js";
 
 const PANELS = {
   chat: { label: "Chat", panel: Chat },
@@ -46,11 +45,6 @@ function App() {
     </header>
     <main id="main" tabindex="-1" class=${`panel-${name}`}><${Connection} /><${Panel} id=${id} /></main>
   </div>`;
-}
-
-async function signOut() {
-  await call("POST", "page/sign-out");
-  reconnect(); // is refused, and the form follows
 }
 
 function skip(event) {

@@ -2,24 +2,36 @@
 
 import { call } from "./api.js";
 import { html, said, useState } from "./html.js";
+import { reconnect } from "./live.js";
 
 const LINK = /^#sign-in=(.+)$/;
+
+/** The key that was typed, for the lines on the panel Connect. It stays in this tab's memory; the node never sends it. */
+export const typed = { key: "" };
+let linkProblem = "";
 
 /** Use the one-time link that `meshinfer up` prints, if the address is one. */
 export async function signInByLink() {
   const link = location.hash.match(LINK)?.[1];
   if (!link) return;
   history.replaceState(null, "", location.pathname); // so that it is not copied with the address
-  await call("POST", "page/sign-in", { link }).catch(() => {}); // the form follows
+  await call("POST", "page/sign-in", { link }).catch((error) => (linkProblem = error.message)); // the form shows it
+}
+
+export async function signOut() {
+  await call("POST", "page/sign-out");
+  typed.key = linkProblem = "";
+  reconnect(); // is refused, and the form follows
 }
 
 export function SignIn({ onDone }) {
   const [key, setKey] = useState("");
-  const [problem, setProblem] = useState("");
+  const [problem, setProblem] = useState(linkProblem);
   const submit = async (event) => {
     event.preventDefault();
     try {
       await call("POST", "page/sign-in", { key });
+      typed.key = key;
       onDone();
     } catch (error) {
       setProblem(error.message);
