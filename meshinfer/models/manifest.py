@@ -38,6 +38,12 @@ class Manifest:
     info: ModelInfo
 
     @property
+    def hub_source(self) -> str:
+        """`owner/name@revision` if the model was pulled from the hub, otherwise empty."""
+        kind, _, name = self.source.partition(" ")
+        return name if kind == "hub" else ""
+
+    @property
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.info.files)
 

@@ -413,6 +413,8 @@ class PiecesOffer:
     index_checksum: Annotated[bytes, sized(0, 16)] = b""
     held: Annotated[bytes, sized(0, 128 * 1024)] = b""
     """The numbers of the pieces, as bits."""
+    hub_source: Annotated[str, sized(0, 4096)] = ""
+    """`owner/name@revision` if the node pulled the model from the hub. The hub is never asked for other models."""
 
 
 # --- errors -------------------------------------------------------------------------------------

@@ -2,59 +2,29 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-from array import array
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from divided_model import MATRIX, describe, write_divided_model
 from layers_kit import TINY, Node, info_of, named
 
 from meshinfer.base.errors import CorruptModel, PeerLost
-from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.base.ids import NodeId
 from meshinfer.models.parts import ModelPart
-from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.peer import CHUNK_BYTES, fetch_from_peer
 from meshinfer.models.store import ModelStore
 from meshinfer.models.tensors import read_tensor_headers
-from meshinfer.planning.model_card import ModelCard
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from meshinfer.testing.tiny_model import describe_tiny
 from meshinfer.wire.messages import ChannelOffer
-
-ROWS = 512
-SHAPES = {
-    "model.embed_tokens.weight": (64, 1024),
-    **{
-        f"model.layers.{layer}.mlp.{name}.weight": (ROWS, 1024)
-        for layer in (0, 1)
-        for name in ("down_proj", "gate_proj", "up_proj")
-    },
-}
-MATRIX = 4 * ROWS * 1024
-
-
-def describe(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
-    """As the engine does: `down_proj` is divided by columns, the others by rows."""
-    card = describe_tiny(directory, model_id, watch)
-    uses = json.loads((directory / TENSOR_USES).read_bytes())
-    parts = {"gate_proj": (2,), "up_proj": (2,), "down_proj": (2, ROWS)}
-    divided = [(file, name, use, *parts.get(name.split(".")[-2], ())) for file, name, use in uses]
-    (directory / TENSOR_USES).write_text(json.dumps(divided))
-    return replace(card, tensor_degrees=(2,))
 
 
 @pytest.fixture(scope="module")
 def pulled(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A store with the model. Every number in its matrices is another one."""
-    directory = write_tiny_model(tmp_path_factory.mktemp("tiny"))
-    content = safetensors_bytes(SHAPES)
-    header = 8 + int.from_bytes(content[:8], "little")
-    numbers = array("I", range((len(content) - header) // 4))
-    (directory / "model.safetensors").write_bytes(content[:header] + numbers.tobytes())
+    """A store with the model."""
+    directory = write_divided_model(tmp_path_factory.mktemp("tiny"))
     store = ModelStore(tmp_path_factory.mktemp("pulled"))
     pull(str(directory), store, lambda _: None, TINY, describe=describe)
     return store.root

@@ -34,6 +34,7 @@ READS_ANOTHER = re.compile(r"\btime\.(monotonic|perf_counter|process_time|thread
 WITHOUT_TRIO = {
     "garbage.py": "processor time, to find a calm moment",
     "piece_download.py": "runs in a process of its own",
+    "piece_hub.py": "runs in a process of its own",
     "prompt_process.py": "runs in a process of its own",
 }
 USE_TRIOS_CLOCK = ("base", "topology", "planning", "wire", "mesh", "serving", "api")

@@ -163,7 +163,7 @@ class HubRepository:
             what = f"downloading {self.name}, {done} of {len(wanted)} files"
             watch(tally.pause or what, sum(tally.done_by_name.copy().values()), total)
 
-        with hub_errors(self.name), _open_client() as client:
+        with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
                 url, half = hf_hub_url(self.name, file.name, revision=revision), halves[file.name]
@@ -192,7 +192,7 @@ class HubRepository:
         `missing_bytes` tells how many more bytes of a header are needed, from the beginning of the file and its size.
         """
         tally, what = _Tally(), f"reading the headers of {self.name}"
-        with hub_errors(self.name), _open_client() as client:
+        with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
                 url, path = hf_hub_url(self.name, file.name, revision=revision), directory / file.name
@@ -244,9 +244,9 @@ def missing_of_safetensors(beginning: Path, size_bytes: int) -> int:
     return min(end, size_bytes) - beginning.stat().st_size
 
 
-def _open_client() -> httpx.Client:
+def open_hub_client(silence_seconds: float = _SILENCE_SECONDS) -> httpx.Client:
     """A client for files of the hub, with its token."""
-    return open_client(build_hf_headers(library_name="meshinfer", library_version=__version__), _SILENCE_SECONDS)
+    return open_client(build_hf_headers(library_name="meshinfer", library_version=__version__), silence_seconds)
 
 
 def _is_complete(path: Path, file: HubFile) -> bool:

@@ -16,6 +16,7 @@ from meshinfer.models.disk import disk_errors
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, numbers_in
 from meshinfer.serving.model_files.piece_files import PieceFiles
+from meshinfer.serving.model_files.piece_hub import HubSender
 from meshinfer.serving.model_files.piece_queue import PieceQueue
 from meshinfer.transport.piece_channel import PieceChannel, PieceServer
 from meshinfer.wire.messages import ChannelOffer
@@ -32,6 +33,8 @@ class Holder:
     index_bytes: int
     index_checksum: bytes
     held: bytes
+    hub_source: str = ""
+    """As in `PiecesOffer`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +85,8 @@ class Download:
         self._threads = [
             threading.Thread(target=self._fetch_from, args=(holder,), name="pieces", daemon=True) for holder in holders
         ]
+        source = next((holder.hub_source for holder in holders if holder.hub_source), "")
+        self._hub = HubSender(source, part, pieces, self._queue, lambda: self.network_share == 1) if source else None
 
     def start(self) -> None:
         for thread in self._threads:
@@ -89,6 +94,9 @@ class Download:
 
     def wait(self, seconds: float) -> bool:
         """Wait for the end of the download, for at most `seconds`. Returns whether it has ended."""
+        if self._hub and self._hub.should_start(self.received_bytes):
+            self._threads.append(threading.Thread(target=self._hub.run, name="pieces from the hub", daemon=True))
+            self._threads[-1].start()
         deadline = time.monotonic() + seconds
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -102,7 +110,7 @@ class Download:
 
     @property
     def received_bytes(self) -> int:
-        return sum(channel.received_bytes for channel in list(self._channels))
+        return sum(sender.received_bytes for sender in (*self._channels, self._hub) if sender is not None)
 
     def outcome(self) -> DownloadOutcome:
         """The result, once it has ended.

@@ -3,6 +3,7 @@
     1. the nodes' cards name holders; each is asked for a direct channel and says which pieces it has
     2. the index of pieces is read from one of them, as a control message
     3. the missing pieces are downloaded from all holders at once, verified and stored (`piece_download`)
+    4. if the holders are slow, the hub sends pieces too (`piece_hub`)
 
 If no holder can be dialled, for example because of a firewall, the pieces come in control messages, which is slow.
 """
@@ -161,7 +162,9 @@ class PieceExchange:
         log.info("%s may fetch pieces of %s from this node", peer, request.model_id)
         index = encode(stored.index)
         held = bits_of(stored.held, len(stored.index.pieces))
-        return PiecesOffer(offer, len(index), checksum_of(index), held)
+        manifest = self._store.manifest(request.model_id)
+        source = manifest.hub_source if manifest and manifest.info.card.digest == request.digest else ""
+        return PiecesOffer(offer, len(index), checksum_of(index), held, source)
 
     # --- fetching -------------------------------------------------------------------------------
 
@@ -347,7 +350,9 @@ class PieceExchange:
                 known = self._best_host(node)
                 hosts = tuple(dict.fromkeys((known, *answer.offer.hosts) if known else answer.offer.hosts))
                 offer = replace(answer.offer, hosts=hosts[:MAX_HOSTS])
-                found.append(Holder(node, offer, answer.index_bytes, answer.index_checksum, answer.held))
+                found.append(
+                    Holder(node, offer, answer.index_bytes, answer.index_checksum, answer.held, answer.hub_source)
+                )
 
         async with trio.open_nursery() as nursery:
             for node in nodes[:MAX_HOLDERS]:

@@ -21,6 +21,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -87,7 +88,8 @@ class PieceProcess(PieceTransfers):
         self, holders: Sequence[Holder], part: ModelPart, pieces: Sequence[Piece], network_share: float
     ) -> RunningDownload:
         if sum(piece.length for piece in pieces) < SMALL_BYTES:
-            return super().download(holders, part, pieces, network_share)
+            nodes = [replace(holder, hub_source="") for holder in holders]  # the hub's library would stop the agent
+            return super().download(nodes, part, pieces, network_share)
         held, wanted = bits_of(part.held, len(part.index.pieces)), tuple(piece.number for piece in pieces)
         fetch = StartDownload(
             next(self._numbers), str(part.root.absolute()), held, wanted, tuple(holders), network_share

@@ -32,6 +32,10 @@ class PieceQueue:
         """An error of this node, such as a full disk, that ends the fetch."""
 
     @property
+    def has_ended(self) -> bool:
+        return self._ended
+
+    @property
     def senders_of_damage(self) -> dict[Piece, frozenset[NodeId]]:
         """Pieces that came damaged and are still missing, with the nodes that sent them."""
         with self._changed:
@@ -59,6 +63,16 @@ class PieceQueue:
                     return taken
                 self._changed.wait()
             return []
+
+    def take_all(self, node: NodeId, pieces: Collection[Piece]) -> bool:
+        """Assign these pieces to `node`, if all of them are still waiting."""
+        with self._changed:
+            if self._ended or not all(piece in self._waiting for piece in pieces):
+                return False
+            for piece in pieces:
+                del self._waiting[piece]
+                self._under_way[piece] = node
+            return True
 
     def came(self, piece: Piece) -> None:
         """The piece is stored."""

@@ -1,0 +1,89 @@
+"""Reads pieces of a model's weight files from the hub, with range requests."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
+
+import httpx
+from huggingface_hub import constants, hf_hub_url
+
+from meshinfer.base.errors import PeerLost
+from meshinfer.base.units import MIB
+from meshinfer.models.divided_tensors import read_range
+from meshinfer.models.filenames import is_weights
+from meshinfer.models.pieces import PIECE_BYTES, Piece
+from meshinfer.models.sources.hub_errors import hub_errors
+from meshinfer.models.sources.hub_repository import open_hub_client
+
+RANGE_BYTES = 64 * MIB
+"""Each request costs a redirect, and counts towards the hub's rate limit."""
+SILENCE_SECONDS = 5.0
+"""Short, because other nodes have the same pieces."""
+
+
+def contiguous_runs(pieces: Iterable[Piece]) -> list[list[Piece]]:
+    """Groups of pieces that are one byte range of a weight file each.
+
+    A tensor rank's columns are left out: in the hub's file, they alternate with those of the other ranks.
+    """
+    runs: list[list[Piece]] = []
+    weights = sorted(piece for piece in pieces if is_weights(piece.file))
+    for _, group in groupby(weights, lambda piece: (piece.file, piece.divided or piece.number)):
+        unit = list(group)
+        first, length = unit[0], sum(piece.length for piece in unit)
+        if first.divided and length < first.divided.end - first.divided.begin:
+            continue
+        follows = runs and (runs[-1][-1].file, runs[-1][-1].number + 1) == (first.file, first.number)
+        if follows and first.offset + length - runs[-1][0].offset <= RANGE_BYTES:
+            runs[-1] += unit
+        else:
+            runs.append(unit)
+    return runs
+
+
+class HubPieces:
+    """A connection to `source`, which is `owner/name@revision`. Temporary files go to the directory `scratch`.
+
+    Raises:
+        PeerLost: HF_HUB_OFFLINE is set. BadInput: the proxy or the token cannot be used.
+    """
+
+    def __init__(self, source: str, scratch: Path) -> None:
+        if constants.HF_HUB_OFFLINE:
+            raise PeerLost("HF_HUB_OFFLINE is set")
+        self._repository, _, self._revision = source.rpartition("@")
+        self._scratch = scratch
+        self._client = open_hub_client(SILENCE_SECONDS)
+
+    def close(self) -> None:
+        self._client.close()
+
+    def read(self, run: Sequence[Piece], count: Callable[[int], None]) -> Iterator[tuple[Piece, memoryview]]:
+        """The pieces of a run with their unverified bytes, each valid until the next one.
+
+        `count` is called with the length of each block that arrives, and may raise to end the request.
+
+        Raises:
+            MeshinferError, OSError: the hub does not send the range, or the disk is full.
+        """
+        # A file, because a tensor of experts can have gigabytes. It has no name, so a kill leaves nothing behind.
+        with tempfile.TemporaryFile(dir=self._scratch) as file, hub_errors(self._repository):
+            begin, end = run[0].offset, run[-1].offset + run[-1].length
+            url = hf_hub_url(self._repository, run[0].file, revision=self._revision)
+            headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
+            file.seek(begin)
+            with self._client.stream("GET", url, headers=headers) as response:
+                if response.status_code != httpx.codes.PARTIAL_CONTENT:
+                    raise PeerLost(f"the hub answers {response.status_code} for a range of {run[0].file}")
+                for block in response.iter_raw():
+                    count(file.write(block))
+                    if file.tell() > end:
+                        raise PeerLost(f"the hub sends more than the requested range of {run[0].file}")
+            file.flush()
+            buffer = memoryview(bytearray(PIECE_BYTES))
+            for piece in run:
+                read_range(Path(f"/dev/fd/{file.fileno()}"), piece.offset, buffer[: piece.length], piece.divided)
+                yield piece, buffer[: piece.length]

@@ -1,0 +1,107 @@
+"""Adds the hub to a download of pieces, for as long as it is quicker than the other nodes.
+
+The nodes send pieces from the first layer on, and the hub from the last one. After any failure of the hub, the nodes send the rest.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+
+from meshinfer.base.errors import CorruptModel, PeerLost
+from meshinfer.base.ids import NodeId
+from meshinfer.models.parts import ModelPart
+from meshinfer.models.pieces import Piece
+from meshinfer.serving.model_files.piece_queue import PieceQueue
+
+log = logging.getLogger(__name__)
+
+MEASURE_SECONDS = 5.0
+"""Rates are measured over this time."""
+LONG_SECONDS = 30.0
+"""The hub is not asked if the nodes finish sooner."""
+FAST_BYTES_PER_SECOND = 50e6
+"""Nor if they send at this rate: one connection to the hub is rarely quicker."""
+_HUB = NodeId("hub")
+
+
+class HubSender:
+    """The hub as one more sender of a download.
+
+    Args:
+        source: `owner/name@revision`.
+        part, pieces, queue: those of the download.
+        is_urgent: whether the download may use all of the network at present.
+        clock: returns seconds.
+    """
+
+    def __init__(
+        self,
+        source: str,
+        part: ModelPart,
+        pieces: Sequence[Piece],
+        queue: PieceQueue,
+        is_urgent: Callable[[], bool],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._source, self._part, self._pieces, self._queue = source, part, pieces, queue
+        self._is_urgent, self._clock = is_urgent, clock
+        self._total_bytes = sum(piece.length for piece in pieces)
+        self._measured_since = clock(), 0
+        self._rate_to_beat = 0.0
+        self.received_bytes = 0
+
+    def should_start(self, bytes_from_nodes: int) -> bool:
+        """Whether the nodes are so slow that the hub is worth a try. Called regularly; true at most once."""
+        if self._rate_to_beat:
+            return False
+        if not self._is_urgent() or not bytes_from_nodes:  # neither pauses nor dialling count as slowness
+            self._measured_since = self._clock(), bytes_from_nodes
+            return False
+        rate = self._rate(bytes_from_nodes)
+        if not rate or rate >= FAST_BYTES_PER_SECOND or self._total_bytes - bytes_from_nodes < rate * LONG_SECONDS:
+            return False
+        self._rate_to_beat = rate
+        return True
+
+    def run(self) -> None:
+        """Fetch until no piece is left, or the hub is too slow or fails. Blocks."""
+        try:
+            self._fetch()
+        except Exception as error:  # noqa: BLE001 - the download does not depend on the hub
+            log.info("no more pieces of %s come from the hub: %s", self._source, error)
+        finally:
+            self._queue.lost(_HUB)
+
+    def _fetch(self) -> None:
+        from meshinfer.models.sources import hub_pieces  # noqa: PLC0415 - the hub's library takes 0.6 s to import
+
+        with closing(hub_pieces.HubPieces(self._source, self._part.root)) as hub:
+            self._measured_since = self._clock(), 0
+            position = {piece.number: index for index, piece in enumerate(self._pieces)}
+            for run in sorted(hub_pieces.contiguous_runs(self._pieces), key=lambda run: -position[run[0].number]):
+                if not self._queue.take_all(_HUB, run):
+                    continue
+                for piece, data in hub.read(run, self._count):
+                    if self._queue.has_ended:
+                        return
+                    if piece.is_damaged(data) or not self._part.write(piece, [data]):
+                        raise CorruptModel(f"its {piece.file} differs from that of the nodes")
+                    self._queue.came(piece)
+
+    def _count(self, length: int) -> None:
+        self.received_bytes += length
+        if self._queue.has_ended or not self._is_urgent():
+            raise PeerLost("nothing waits for the pieces any more")
+        if (rate := self._rate(self.received_bytes)) is not None and rate < self._rate_to_beat:
+            raise PeerLost("it is slower than the other nodes")
+
+    def _rate(self, received_bytes: int) -> float | None:
+        """Bytes per second since the last result; None if that was less than MEASURE_SECONDS ago."""
+        (since, before), now = self._measured_since, self._clock()
+        if now - since < MEASURE_SECONDS:
+            return None
+        self._measured_since = now, received_bytes
+        return (received_bytes - before) / (now - since)

@@ -1,0 +1,157 @@
+"""The hub sends pieces too when the other nodes are slow."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+
+import pytest
+from divided_model import describe, write_divided_model
+from hub_kit import forget_hub_settings, use_hub
+from huggingface_hub import constants
+from layers_kit import TINY, Node, info_of, named
+
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import MIB
+from meshinfer.models.parts import ModelPart, PartStore
+from meshinfer.models.pull import pull
+from meshinfer.models.sources import hub_pieces
+from meshinfer.models.store import ModelStore
+from meshinfer.serving.model_files import piece_queue
+from meshinfer.serving.model_files.piece_download import Download
+from meshinfer.serving.model_files.piece_hub import HubSender
+from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
+
+WEIGHTS = "model.safetensors"
+SOURCE = f"{TINY}@{REVISION}"
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_divided_model(tmp_path_factory.mktemp("tiny"))
+
+
+@pytest.fixture(scope="module")
+def pulled(tmp_path_factory: pytest.TempPathFactory, files: Path) -> ModelStore:
+    store = ModelStore(tmp_path_factory.mktemp("pulled"))
+    with hub_server({TINY: files}) as hub, pytest.MonkeyPatch.context() as patch:
+        forget_hub_settings(patch, tmp_path_factory.mktemp("cache"))
+        use_hub(patch, hub.url)
+        pull(TINY, store, lambda _: None, describe=describe)
+    return store
+
+
+@pytest.fixture
+def hub(files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
+    with hub_server({TINY: files}) as server:
+        forget_hub_settings(monkeypatch, tmp_path)
+        use_hub(monkeypatch, server.url)
+        monkeypatch.setattr(hub_pieces, "RANGE_BYTES", 5 * MIB)
+        yield server
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, pulled: ModelStore) -> Iterator[dict[NodeId, Node]]:
+    """Anna has pulled the model from the hub."""
+    shutil.copytree(pulled.root, tmp_path / "anna")
+    found: dict[NodeId, Node] = {}
+    for name in ("anna", "ben"):
+        Node(name, tmp_path / name, found)
+    yield found
+    for node in found.values():
+        node.server.close()
+
+
+@pytest.fixture
+def from_hub(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """The pieces that the hub has sent. Nodes send nothing until it has finished."""
+    stored: set[int] = set()
+    finished, first_call = threading.Event(), iter([True])
+    run, receive = HubSender.run, Download._receive
+
+    def run_first(sender: HubSender) -> None:
+        run(sender)
+        stored.update(sender._part.held)
+        finished.set()
+
+    monkeypatch.setattr(HubSender, "should_start", lambda *_: next(first_call, False))
+    monkeypatch.setattr(HubSender, "run", run_first)
+    monkeypatch.setattr(Download, "_receive", lambda *arguments: finished.wait(60) and receive(*arguments))
+    return stored
+
+
+@pytest.fixture
+def part(tmp_path: Path, pulled: ModelStore) -> ModelPart:
+    whole = pulled.with_index(TINY)
+    return PartStore(tmp_path).begin(whole.info, whole.index)
+
+
+@pytest.mark.usefixtures("hub")
+async def test_the_hub_sends_the_weights(nodes: dict[NodeId, Node], from_hub: set[int], files: Path):
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    assert from_hub == {piece.number for piece in part.index.pieces if piece.file == WEIGHTS}
+    assert (part.files / WEIGHTS).read_bytes() == (files / WEIGHTS).read_bytes()
+
+
+@pytest.mark.usefixtures("hub")
+async def test_a_rank_gets_its_rows_from_the_hub_and_its_columns_from_nodes(
+    nodes: dict[NodeId, Node], from_hub: set[int]
+):
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2, rank=1, ranks=2)
+    needed = part.index.needed_by(0, 2, 2, 1, 2)
+    assert part.held == {piece.number for piece in needed}
+    assert from_hub == {piece.number for piece in needed if piece.file == WEIGHTS and not piece.divided}
+
+
+@pytest.mark.parametrize("fault", ["refusal", "login page", "other bytes", "cut", "offline"])
+async def test_nodes_send_what_the_hub_does_not(
+    hub: HubServer,
+    nodes: dict[NodeId, Node],
+    from_hub: set[int],
+    files: Path,
+    fault: str,
+    monkeypatch: pytest.MonkeyPatch,
+):
+    right = (files / WEIGHTS).read_bytes()
+    hub.files = {"refusal": [Reply(403)], "login page": [PAGE]}.get(fault, [])
+    hub.cut_at = 10 if fault == "cut" else 0
+    hub.repositories[TINY][WEIGHTS] = right[::-1] if fault == "other bytes" else right
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", fault == "offline")
+    anna, ben = named(nodes, "anna", "ben")
+    part = await ben.fetch(info_of(anna), 0, 2)
+    assert not from_hub
+    assert (part.files / WEIGHTS).read_bytes() == right
+
+
+def test_only_models_of_the_hub_name_it_as_their_source(tmp_path: Path, files: Path, pulled: ModelStore):
+    store = ModelStore(tmp_path)
+    pull(str(files), store, lambda _: None, TINY, describe=describe)
+    assert (store.manifest(TINY).hub_source, pulled.manifest(TINY).hub_source) == ("", SOURCE)
+
+
+@pytest.mark.parametrize(
+    ("rate", "copies", "is_urgent", "starts"),
+    [(5e6, 100, True, 1), (5e6, 10, True, 0), (100e6, 1000, True, 0), (5e6, 100, False, 0)],
+    ids=["slow and long", "over soon", "fast cable", "spare copy"],
+)
+def test_the_hub_is_asked_only_in_long_waits(part: ModelPart, rate: float, copies: int, is_urgent: bool, starts: int):
+    pieces = part.index.pieces * copies  # 13 MB each
+    sender = HubSender(SOURCE, part, pieces, piece_queue.PieceQueue(()), lambda: is_urgent, count().__next__)
+    assert sum(sender.should_start(int(rate * second)) for second in range(20)) == starts
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize(("rate_of_nodes", "is_kept"), [(1, True), (100_000, False)])
+def test_a_hub_that_is_slower_than_the_nodes_is_dropped(part: ModelPart, rate_of_nodes: int, is_kept: bool):
+    pieces = [piece for piece in part.index.pieces if piece.file == WEIGHTS]
+    queue = piece_queue.PieceQueue(pieces)
+    sender = HubSender(SOURCE, part, pieces, queue, lambda: True, count().__next__)  # at most 64 KiB in each second
+    assert any(sender.should_start(rate_of_nodes * second) for second in range(20))
+    sender.run()
+    assert len(part.held) == (len(pieces) if is_kept else 0)
+    assert queue.take_all(NodeId("anna"), pieces) != is_kept
