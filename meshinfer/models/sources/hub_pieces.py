@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from http import HTTPStatus
 from itertools import groupby
 from pathlib import Path
 
-import httpx
 from huggingface_hub import constants, hf_hub_url
 
 from meshinfer.base.errors import PeerLost
@@ -76,7 +76,7 @@ class HubPieces:
             headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
             file.seek(begin)
             with self._client.stream("GET", url, headers=headers) as response:
-                if response.status_code != httpx.codes.PARTIAL_CONTENT:
+                if response.status_code != HTTPStatus.PARTIAL_CONTENT:
                     raise PeerLost(f"the hub answers {response.status_code} for a range of {run[0].file}")
                 for block in response.iter_raw():
                     count(file.write(block))
