@@ -32,6 +32,13 @@ def test_list_without_an_agent_shows_models_that_can_be_pulled(tmp_path: Path, u
     assert "smollm2-135m" in result.stdout
 
 
+def test_list_does_not_promise_tools_for_models_that_are_not_here(tmp_path: Path, unused_url: str):
+    """Only a model's template tells whether it calls tools."""
+    rows = json.loads(run(tmp_path, unused_url, "list", "--json").stdout)
+    assert any("qwen3" in row["alias"] for row in rows)
+    assert [row["id"] for row in rows if "tool" in row["about"]] == []
+
+
 def test_list_separates_models_of_this_node_from_those_of_others(tmp_path: Path, agent: ScriptedAgent):
     agent.says("/models", {"models": [{"model_id": "their/model", "file_bytes": 2**20, "node_ids": ["a", "b"]}]})
 

@@ -219,6 +219,7 @@ async def test_wall_clock_is_never_read(autojump_clock, tmp_path: Path, monkeypa
     assert asked == []
 
 
+@pytest.mark.slow
 async def test_idle_mesh_has_constant_cost_for_an_hour(autojump_clock, tmp_path: Path) -> None:
     """Traffic, memory and queues are compared over spans of five minutes, in which each node gossips about 74 times."""
     async with simulated_mesh(tmp_path) as sim:

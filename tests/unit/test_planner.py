@@ -742,3 +742,15 @@ def test_nodes_that_know_only_exact_activations_get_no_others():
     assert "bea knows only exact activations" in refused.refusals[0].explanation
     encoded = plan(cable, LARGE, SMALL, Constraints(activations="int8")).plans[0].placement
     assert isinstance(validate_placement(encoded, old, LARGE), Refusal)
+
+
+@pytest.mark.parametrize("channel", [DIRECT, RING])
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_every_offered_strategy_and_channel_gives_a_plan(channel, strategy):
+    """Previews list nothing that the product cannot run."""
+    nodes = mesh(ring_card("ada"), ring_card("bea"))
+    layers = ((NodeId("ada"), 10), (NodeId("bea"), 10)) if strategy == "pipeline" else ()
+    preview = plan(nodes, LARGE, SMALL, Constraints(channel=channel, strategy=strategy, layers=layers))
+    placement = preview.plans[0].placement
+    assert (placement.strategy, placement.channel) == (strategy, channel)
+    assert isinstance(validate_placement(placement, nodes, LARGE), Plan)
