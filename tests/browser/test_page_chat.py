@@ -191,3 +191,21 @@ def test_a_dropped_file_and_a_long_pasted_text_are_sent_with_the_question(
         (request,) = node.backend.requests
         prompt = tiny_tokenizer().decode(list(request.prompt_ids))
         assert "<b>.txt:\n```\nGrüße\n```\n\nWhat is in it?" in prompt
+
+
+def test_options_survive_news_that_arrive_while_they_are_typed(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    with open_page(node) as page:
+        page.get_by_label("Options").click()
+        for count, (label, text) in enumerate({"Instructions": "hello", "Temperature": "0.05"}.items(), start=4):
+            page.get_by_label(label).press_sequentially(text[:-1])
+            node.run(lambda name: node.backend.set_card(name, name=name), f"12D3KooWFake{count}")
+            expect(page.get_by_text(f"{count} nodes")).to_be_visible()
+            page.keyboard.type(text[-1])
+            assert page.get_by_label(label).input_value() == text
+        page.keyboard.press("Escape")
+        _ask(page, "hello")
+        expect(page.get_by_role("article").last.get_by_text("tokens/s")).to_be_visible()
+        assert node.backend.requests[0].sampling.temperature == 0.05

@@ -19,7 +19,7 @@ export function ModelChoice({ model, onChange, disabled }) {
   return html`<label class="model-choice">
     <span class="hidden">Model</span>
     <select value=${model} disabled=${disabled || ids.length === 0} onChange=${(event) => onChange(event.target.value)}>
-      ${ids.length === 0 && html`<option>No model yet</option>`}
+      ${ids.length === 0 && html`<option value=${model}>No model yet</option>`}
       ${ids.map(
         (id) =>
           html`<option key=${id} value=${id}>${shortModel(id)}${about[models[id].instance_state] ?? ` · ${models[id].instance_state}`}</option>`,
@@ -29,7 +29,8 @@ export function ModelChoice({ model, onChange, disabled }) {
 }
 
 export function ChatOptions({ options, onChange }) {
-  const number = (event) => (event.target.value === "" ? undefined : Number(event.target.value));
+  // Stored as text after each key: every live update renders the fields again from `options`.
+  const set = (name) => (event) => onChange({ ...options, [name]: event.target.value });
   const box = useRef(null);
   useEffect(() => {
     const close = (event) => {
@@ -48,15 +49,15 @@ export function ChatOptions({ options, onChange }) {
     <div class="card">
       <label>Instructions for the model
         <textarea rows="3" dir="auto" value=${options.system ?? ""} placeholder="You answer in one sentence."
-          onChange=${(event) => onChange({ ...options, system: event.target.value })} />
+          onInput=${set("system")} />
       </label>
       <label>Temperature: 0 always gives the same answer
         <input type="number" min="0" max="2" step="0.1" placeholder="as the model suggests" value=${options.temperature ?? ""}
-          onChange=${(event) => onChange({ ...options, temperature: number(event) })} />
+          onInput=${set("temperature")} />
       </label>
       <label>Longest answer, in tokens
         <input type="number" min="1" step="1" placeholder="as many as fit" value=${options.maxTokens ?? ""}
-          onChange=${(event) => onChange({ ...options, maxTokens: number(event) })} />
+          onInput=${set("maxTokens")} />
       </label>
     </div>
   </details>`;

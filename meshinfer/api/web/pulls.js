@@ -9,7 +9,7 @@ import { nodeName, useLive } from "./live.js";
 
 const path = (model) => `pulls/${model.split("/").map(encodeURIComponent).join("/")}`;
 
-/** The pulls that were paused here: what has arrived is kept, and the next pull continues. null: it was deleted. */
+/** The pulls that were paused here: what has arrived is kept, and the next pull continues. null: it was deleted or continued. */
 const paused = new Map();
 
 /** What other nodes, or commands on this one, are getting of each model: [node id, transfer] pairs by model. */
@@ -32,7 +32,10 @@ export function Pull({ model, label }) {
     setProblem("");
     call(method, route, body).catch((error) => setProblem(error.message));
   };
-  const begin = () => act("POST", "models/pull", { model, background: true });
+  const begin = () => {
+    if (paused.has(model)) paused.set(model, null);
+    act("POST", "models/pull", { model, background: true });
+  };
   const [, redraw] = useState(0);
   const half = pull ? null : paused.get(model);
   const pause = () => {

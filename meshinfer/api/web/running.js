@@ -62,7 +62,7 @@ function body({ model, messages, options }) {
   const said = messages
     .filter((message) => message.role === "user" || message.content)
     .map((message) => ({ role: message.role, content: withFiles(message) }));
-  const given = Object.entries({ temperature: options.temperature, max_tokens: options.maxTokens });
+  const given = Object.entries({ temperature: parseFloat(options.temperature), max_tokens: parseFloat(options.maxTokens) });
   return {
     model,
     messages: [...system, ...said],
