@@ -129,7 +129,8 @@ def run_on_emulated_pc(packages: Path, directory: Path, programs: dict[str, Path
             timeout=1700,
             check=False,
         )
-    return (directory / "printed").read_text(errors="replace").splitlines()
+    lines = (directory / "printed").read_text(errors="replace").splitlines()
+    return [line for line in lines if "] reboot: " not in line]  # Linux prints this at every log level
 
 
 def _cpio(files: dict[str, bytes]) -> bytes:
