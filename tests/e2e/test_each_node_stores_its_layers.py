@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from mesh import FRANCE, MODEL, SETTLE_SECONDS, ask, local_mesh, wait_until
+from mesh import FRANCE, MODEL, SETTLE_SECONDS, ask, get, local_mesh, wait_until
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.parts import PartStore
@@ -37,6 +37,12 @@ def test_the_only_node_with_the_whole_model_can_be_lost(tmp_path: Path, model_st
         wait_until(
             lambda: layers("beta") | layers("gamma") == {*range(30)}, SETTLE_SECONDS, "a second copy of all layers"
         )
+
+        def is_announced() -> bool:
+            stored = {mesh.node_id(name): parts(name)[0].file_bytes for name in ("beta", "gamma")}
+            return all(get(mesh.url(name), "/models")["models"][0]["part_bytes"] == stored for name in NAMES)
+
+        wait_until(is_announced, SETTLE_SECONDS, "all nodes know of the copy")
         mesh.agents["alpha"].kill()
         assert ask(mesh.url("gamma"), FRANCE) == answer
         home = tmp_path / "gamma"

@@ -6,6 +6,7 @@ of caches, masks, and the arrays between layers.
 
 from __future__ import annotations
 
+import copy
 import importlib
 import json
 from pathlib import Path
@@ -120,7 +121,7 @@ REFUSED: dict[str, dict[str, Any]] = {
 
 def config_of(name: str) -> dict[str, Any]:
     own = (CONFIGS | REFUSED)[name]
-    return {**_SIZES, "model_type": name, **own}
+    return copy.deepcopy({**_SIZES, "model_type": name, **own})  # callers change nested configs
 
 
 def make_model(name: str, seed: int = 0, **settings: Any) -> nn.Module:
