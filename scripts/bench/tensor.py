@@ -93,6 +93,7 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
         for core, (name, space) in enumerate(stack.enter_context(machines(NAMES, cables)).items()):
             home = directory / name
             home.mkdir(exist_ok=True)
+            (home / "speed.json").unlink(missing_ok=True)  # a shared machine has another speed in each run
             if not (home / "models").exists():
                 (home / "models").symlink_to(directory / "store")
             prefix = ("ip", "netns", "exec", space, "taskset", "-c", str(core))
@@ -100,8 +101,9 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
             running = agent_process.start(home, *more, prefix=prefix, environment=environment)
             stack.enter_context(agent_process.ending(running.process))
             clients.append(Client(running.url, prefix[:4]))
+            # One after the other: a start disturbs the other agent's speed probe, since they share memory and caches.
+            wait_until(lambda: is_measured(clients[-1], len(clients)), PATIENCE, f"{name} is measured")
         client = clients[0]
-        wait_until(lambda: is_measured(client), PATIENCE, "machines and links are measured")
         time.sleep(settling_seconds)
         wish = {"model_id": MODEL, "prompt_tokens": PROMPT_TOKENS, "output_tokens": ANSWER_TOKENS}
         plans = [each for each in client.ask("GET", "/instance/previews", **wish)["previews"] if not each["error"]]
@@ -117,7 +119,6 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
         )
         for kind, figures in measured.items():
             prediction = by_kind[kind]["prediction"]
-            print(f"{KINDS[kind]}: predicted {prediction}", file=sys.stderr)
             rates, firsts = zip(*figures, strict=True) if figures else ((), ())
             print(
                 f"| {link:.2f} ms | {KINDS[kind]} | {shown(rates)} "
@@ -131,10 +132,12 @@ def kind_of(preview: Any) -> str:
     return f"{preview['sharding']} {preview['instance_meta']}"
 
 
-def is_measured(client: Client) -> bool:
+def is_measured(client: Client, count: int) -> bool:
     nodes = client.ask("GET", "/topology")["nodes"].values()
-    return len(nodes) == len(NAMES) and all(
-        node["speeds"] and node["links"] and all(each["channel_rtt_us"] for each in node["links"].values())
+    return len(nodes) == count and all(
+        node["speeds"]
+        and len(node["links"]) == count - 1
+        and all(each["channel_rtt_us"] for each in node["links"].values())
         for node in nodes
     )
 

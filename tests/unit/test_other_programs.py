@@ -1,7 +1,10 @@
 """Other programs' CPU load is the total load less that of this agent and its runners."""
 
+import os
+import sys
 from dataclasses import replace
 
+import psutil
 import pytest
 
 from meshinfer.serving.machine.other_programs import CpuSeconds, OthersLoad, others_share, read_cpu_seconds
@@ -38,3 +41,13 @@ def test_this_system_reports_cpu_time():
     assert 0 <= before.own <= now.own
     assert before.own < before.all < before.possible
     assert 0 <= OthersLoad().look() <= 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits a process to some cores")
+@pytest.mark.parametrize(("allowed", "share"), [({0}, 0.0), ({1}, 1.0), ({0, 1}, 0.5), ({0, 2}, 0.5)])
+def test_only_cores_that_the_node_may_use_count(monkeypatch: pytest.MonkeyPatch, allowed: set[int], share: float):
+    zero = psutil.cpu_times()._make(0.0 for _ in psutil.cpu_times())
+    monkeypatch.setattr(psutil, "cpu_times", lambda **_: [zero._replace(idle=10.0), zero._replace(user=10.0)])
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: allowed)
+    seconds = read_cpu_seconds()
+    assert seconds.all / seconds.possible == share

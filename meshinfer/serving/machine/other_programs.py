@@ -7,6 +7,7 @@ average is no substitute: it counts the node's own runners, so a node that serve
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import dataclass
 
 import psutil
@@ -19,7 +20,7 @@ SMOOTHING = 0.5
 
 @dataclass(frozen=True, slots=True)
 class CpuSeconds:
-    """CPU time since the machine's start, summed over all cores."""
+    """CPU time since the machine's start, summed over the cores that this process may use."""
 
     all: float
     own: float
@@ -43,9 +44,18 @@ def others_share(before: CpuSeconds, now: CpuSeconds) -> float | None:
     return max(0.0, min(1.0, others / possible))
 
 
+def _times_of_usable_cores() -> dict[str, float]:
+    """Under taskset or a container's cpuset, programs on the other cores take nothing from this node."""
+    cores = psutil.cpu_times(percpu=True)
+    allowed = os.sched_getaffinity(0) if sys.platform == "linux" else range(len(cores))
+    if max(allowed) < len(cores):  # otherwise cores are offline, and positions in the list are not their numbers
+        cores = [cores[number] for number in allowed]
+    return {name: sum(getattr(core, name) for core in cores) for name in cores[0]._fields}
+
+
 def read_cpu_seconds() -> CpuSeconds:
     """The system's present counters."""
-    machine = psutil.cpu_times()._asdict()
+    machine = _times_of_usable_cores()
     # Guest time is left out, because user time includes it. Time that a hypervisor took counts as used: it is lost, too.
     counted = {name: seconds for name, seconds in machine.items() if not name.startswith("guest")}
     possible = sum(counted.values())
