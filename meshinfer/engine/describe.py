@@ -49,9 +49,8 @@ _GROWTH_TOKENS = 1024
 """More than the windows of caches that are not mlx-lm's usual ones (128 in DeepSeek-V4.1)."""
 _SCAN_FLOPS = 6
 """FLOPs of a state-space scan per token and element of its state: a product and a sum for decay, input and output."""
-_NOT_SHARDED = frozenset({"minimax", "muse_spark"})
-"""Models whose `shard` does not suit tensor groups: a compiled function that adds up results of all ranks, and weights that
-are read as a whole first."""
+_NOT_SHARDED = frozenset({"muse_spark"})
+"""Models whose `shard` does not suit tensor groups: their weights are read as a whole first."""
 _LEAST_PART_BYTES = 8 * KIB
 """Matrices are not divided into smaller parts: each is a piece of its own, and takes whole blocks of the disk."""
 _UNBOUNDED_CONTEXT = 2**20

@@ -22,6 +22,7 @@ import mlx.core as mx
 from mlx import nn
 from mlx.nn.layers import distributed
 from mlx.utils import tree_flatten
+from mlx_lm.models import minimax
 
 from meshinfer.engine.block_layers import BlockLinear
 from meshinfer.engine.buffers import from_bytes, spec_of, to_bytes
@@ -161,6 +162,14 @@ def _take_over_sums() -> None:
         kind.from_quantized_linear = _sharding(kind.from_quantized_linear, sharding)
     mx.distributed.all_sum, mx.distributed.all_gather = _all_sum, _all_gather
     distributed.sum_gradients = _sum_gradients
+    minimax.ShardedRMSNorm.__call__ = _sharded_norm
+
+
+def _sharded_norm(self: Any, x: mx.array) -> mx.array:
+    """MiniMax's RMS norm over the heads of all ranks. mlx-lm compiles it, and a compiled function cannot wait for our sums."""
+    wide = x.astype(mx.float32)
+    mean = _all_sum(wide.square().sum(-1, keepdims=True), group=self.group) / (x.shape[-1] * self.group.size())
+    return (wide * mx.rsqrt(mean + self.eps) * self.weight).astype(x.dtype)
 
 
 def _sharding(original: Callable[..., nn.Module], sharding: str) -> Any:
