@@ -61,7 +61,9 @@ def main() -> None:
     if options.prepare:
         return
     print(
-        "| link, round trip | | tokens/s | predicted | first token | predicted | planner |\n|---|---|---|---|---|---|---|"
+        "| link, round trip | | tokens/s | predicted | first token | predicted | whole request | planner |\n"
+        + "|---" * 8
+        + "|"
     )
     for rtt in options.rtt_ms:
         measure(options.directory, rtt / 1000, options.rounds, options.settle)
@@ -120,10 +122,11 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
         for kind, figures in measured.items():
             prediction = by_kind[kind]["prediction"]
             rates, firsts = zip(*figures, strict=True) if figures else ((), ())
+            whole = tuple(first + (ANSWER_TOKENS - 1) / rate for rate, first in figures)  # what the planner minimises
             print(
                 f"| {link:.2f} ms | {KINDS[kind]} | {shown(rates)} "
                 f"| {prediction['tokens_per_second_alone']:.1f} | {shown(firsts)} s | {prediction['ttft_seconds']:.1f} s "
-                f"| {'chosen' if kind_of(plans[0]) == kind else ''} |",
+                f"| {shown(whole)} s | {'chosen' if kind_of(plans[0]) == kind else ''} |",
                 flush=True,
             )
 
