@@ -16,7 +16,7 @@ from starlette.types import Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
 from meshinfer.api.disconnecting import cancel_when_client_leaves
-from meshinfer.api.errors import headers_of, status_of
+from meshinfer.api.errors import drop_tracebacks, headers_of, status_of
 from meshinfer.api.generation import Generation
 from meshinfer.api.in_flight import InFlight
 from meshinfer.base.errors import MeshinferError, QueueFull
@@ -182,6 +182,7 @@ class _Out:
 
     async def fail(self, error: MeshinferError) -> None:
         """Report an error: with an HTTP status if none was sent, otherwise inside the stream."""
+        drop_tracebacks(error)
         if self.begun:
             await self.write(self._dialect.failed(error))
             await self.end()

@@ -26,7 +26,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.connections import PATIENCE_SECONDS, serve_connections
 from meshinfer.api.control import ControlApi
 from meshinfer.api.describing import DescribingApi
-from meshinfer.api.errors import headers_of, status_of
+from meshinfer.api.errors import drop_tracebacks, headers_of, status_of
 from meshinfer.api.events import EventsApi
 from meshinfer.api.fetching import FetchingApi
 from meshinfer.api.guard import Guard, require_key
@@ -183,6 +183,7 @@ def _respond(request: Request, error: MeshinferError, status: int | None = None)
 
 async def _answer_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, MeshinferError)
+    drop_tracebacks(error)
     return _respond(request, error)
 
 

@@ -189,3 +189,13 @@ def meshinfer_error_in(error: BaseException) -> MeshinferError | None:
     if isinstance(error, BaseExceptionGroup):
         return next((found for inner in error.exceptions if (found := meshinfer_error_in(inner))), None)
     return None
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Call this for an error that is answered. Its frames refer to it and to the request, whose values would otherwise stay
+    until a garbage collection, which stops the agent.
+    """
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        drop_tracebacks(error.__cause__)
+        drop_tracebacks(error.__context__)

@@ -41,7 +41,8 @@ DEADLINE_GRACE_SECONDS = 2.0
 MAX_SESSIONS_OF_REQUEST = 8
 """Number of answers of one request that are generated at the same time; the others follow. With more, other requests
 wait longer for this node."""
-
+_REQUESTS_PER_TURN = 128
+"""Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
 
 MOST_COUNTED_TOKENS = 500_000
 """If only the number of tokens is wanted, much longer prompts are estimated. The exact way keeps Python's interpreter lock
@@ -183,8 +184,12 @@ class Generation:
             )
 
         of_answers = [prompts[answer // ask.choices] for answer in range(ask.answers)]
-        requests = tuple(request(prompt, answer) for answer, prompt in enumerate(of_answers))
-        return PreparedSessions(model, requests, tuple(prompt.echo for prompt in of_answers), ask.stops)
+        requests: list[GenerateRequest] = []
+        for answer, prompt in enumerate(of_answers):
+            requests.append(request(prompt, answer))
+            if len(requests) % _REQUESTS_PER_TURN == 0:
+                await trio.lowlevel.checkpoint()
+        return PreparedSessions(model, tuple(requests), tuple(prompt.echo for prompt in of_answers), ask.stops)
 
     async def _run_answer(
         self,

@@ -9,7 +9,6 @@ The results and the rules are those of `pydantic_core.from_json`: at most 200 le
 
 from __future__ import annotations
 
-import codecs
 import re
 from typing import Any
 
@@ -23,17 +22,16 @@ MAX_CONTAINERS = 60_000
 """Lists and objects: 10,000 messages with parts and calls have as many. A garbage collection of this many takes 40 ms, in
 which no other thread runs, and again for each copy in another form."""
 
-_PIECE_BYTES = 1024 * 1024
-_SPACE = re.compile(r"[ \t\n\r]*+")
-_SIMPLE = re.compile(r"-?[0-9][0-9.eE+-]*+|true|false|null")
-# At most 256 KiB of a text. It ends after a whole escape, and never between two surrogates.
+_SPACE = re.compile(rb"[ \t\n\r]*+")
+_SIMPLE = re.compile(rb"-?[0-9][0-9.eE+-]*+|true|false|null")
+# About 256 KiB of a text at most. It ends after a whole character or escape, and never between two surrogates.
 _HEX = "[0-9a-fA-F]"
 _TEXT = re.compile(
-    rf"""(?: [^"\\\x00-\x1f]{{1,256}}+
+    rf"""(?: [^"\\\x00-\x1f]{{1,256}}+ [\x80-\xbf]{{0,3}}+
     | \\u [dD] [89abAB] {_HEX}{{2}} \\u [dD] [c-fC-F] {_HEX}{{2}}
     | \\u {_HEX}{{4}}
     | \\ [^u]
-    ){{0,1024}}+""",
+    ){{0,1024}}+""".encode(),
     re.VERBOSE | re.DOTALL,
 )
 
@@ -45,21 +43,16 @@ def parse_in_steps(data: bytes | bytearray) -> Any:
         ValueError: it is not valid JSON, nested too deeply, or has too many values.
     """
     try:
-        return _parse(data)
+        return _Parser(data).whole()
     except ValueError as error:
         # Its traceback refers to all values that were read. They are freed here, in the thread.
         raise error.with_traceback(None) from None
 
 
-def _parse(data: bytes | bytearray) -> Any:
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    pieces = [decoder.decode(data[at : at + _PIECE_BYTES]) for at in range(0, len(data), _PIECE_BYTES)]
-    parser = _Parser("".join([*pieces, decoder.decode(b"", final=True)]))
-    return parser.whole()
-
-
 class _Parser:
-    def __init__(self, source: str) -> None:
+    """Reads the bytes in place: one copy of 30 MB takes a slow machine 90 ms."""
+
+    def __init__(self, source: bytes | bytearray) -> None:
         self._source = source
         self._at = 0
         self._values = 0
@@ -76,7 +69,7 @@ class _Parser:
         match = _SPACE.match(self._source, self._at)
         assert match is not None, "it matches nothing too"
         self._at = match.end()
-        return self._source[self._at : self._at + 1]
+        return self._source[self._at : self._at + 1].decode("latin-1")
 
     def _value(self, depth: int) -> Any:
         self._values += 1
@@ -102,7 +95,7 @@ class _Parser:
         return from_json(match[0], allow_inf_nan=False)
 
     def _text(self) -> str:
-        pieces: list[str] = []
+        text = ""  # CPython extends it in place; `join` would copy all of it in one step
         self._at += 1
         while True:
             match = _TEXT.match(self._source, self._at)
@@ -110,12 +103,12 @@ class _Parser:
             if match.end() == self._at:
                 break
             piece = match[0]
-            pieces.append(from_json(f'"{piece}"') if "\\" in piece else piece)
+            text += from_json(b'"%b"' % piece) if b"\\" in piece else piece.decode()
             self._at = match.end()
-        if self._source[self._at : self._at + 1] != '"':
+        if self._source[self._at : self._at + 1] != b'"':
             raise self._error("control character or end inside a string")
         self._at += 1
-        return "".join(pieces)
+        return text
 
     def _array(self, depth: int) -> list[Any]:
         self._enter()
@@ -161,4 +154,4 @@ class _Parser:
         return found == bracket
 
     def _error(self, what: str) -> ValueError:
-        return ValueError(f"{what} at character {self._at + 1}")
+        return ValueError(f"{what} at byte {self._at + 1}")

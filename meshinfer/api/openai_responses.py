@@ -36,7 +36,7 @@ from meshinfer.api.responses_items import Item, items_of, template_messages
 from meshinfer.api.responses_memory import Remembered, ResponseMemory
 from meshinfer.api.responses_output import ResponsesDialect
 from meshinfer.api.responses_tools import callable_tools, offered_tools
-from meshinfer.api.sse import to_json
+from meshinfer.api.sse import to_json, to_json_in_steps
 from meshinfer.api.validation import bad_parameter
 
 MAX_METADATA_BYTES = 16 * 1024
@@ -196,7 +196,7 @@ def _head(body: ResponsesBody, facts: RequestFacts) -> dict[str, Any]:
         "tools": body.tools or [],
     }
     return {
-        **{name: Raw(to_json(value)) for name, value in sent.items()},
+        **{name: Raw(to_json_in_steps(value)) for name, value in sent.items()},
         "id": f"resp_{facts.request_id}",
         "object": "response",
         "created_at": facts.created,

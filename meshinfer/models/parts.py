@@ -51,6 +51,7 @@ from meshinfer.models.pieces import (
     check_index,
     is_needed_by,
     numbers_in,
+    piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_ranges import StoredRanges
@@ -182,7 +183,7 @@ class ModelPart:
 
     def missing(self, pieces: Iterable[Piece], watch: ProgressObserver) -> list[Piece]:
         """Those of `pieces` that have to be fetched. Checks what an earlier process has written."""
-        wanted, buffer = list(pieces), memoryview(bytearray(PIECE_BYTES))
+        wanted, buffer = list(pieces), piece_buffer()
         unlisted_bytes = 0
         for piece in wanted:
             if piece.number in self._unchecked:
@@ -235,7 +236,7 @@ class ModelPart:
             target.hardlink_to(self.files / name)
             return
         require_free(target.parent, sum(file.lengths), f"storing all of {self.info.card.model_id}")
-        buffer = memoryview(bytearray(PIECE_BYTES))
+        buffer = piece_buffer()
         half = target.with_name(f"{target.name}.half")
         with half.open("w+b") as opened:
             for piece in self.index.pieces:

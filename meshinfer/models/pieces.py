@@ -14,6 +14,7 @@ forgery: pieces travel over authenticated connections between members of the mes
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -225,7 +226,7 @@ def with_checksums(
     Raises:
         CorruptModel: it is not as long as its pieces.
     """
-    checksums, buffer = bytearray(), memoryview(bytearray(PIECE_BYTES))
+    checksums, buffer = bytearray(), piece_buffer()
     path = directory / file.name
     for offset, length, tensor in tensors_of_pieces(file.lengths, file.divided or ()):
         read_range(path, offset, buffer[:length], tensor)
@@ -241,6 +242,11 @@ def joined(use: int, other: int) -> int:
     if use == UNUSED:
         return other
     return ENDS if {use, other} <= {FIRST, LAST, ENDS} else EVERY
+
+
+def piece_buffer() -> memoryview:
+    """Memory for one piece. Filling a new bytearray with zeros would stop all threads, for up to 0.1 s in a virtual machine."""
+    return memoryview(mmap.mmap(-1, PIECE_BYTES, flags=mmap.MAP_PRIVATE))
 
 
 def checksum_of(data: bytes | bytearray | memoryview) -> bytes:

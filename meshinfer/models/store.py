@@ -36,7 +36,7 @@ from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.filenames import MANIFEST, stored_name
 from meshinfer.models.manifest import FORMAT, Manifest, check_info, decode_manifest, encode_manifest
 from meshinfer.models.parts import PartStore, is_intact
-from meshinfer.models.pieces import PIECE_BYTES, Piece, PieceIndex
+from meshinfer.models.pieces import Piece, PieceIndex, piece_buffer
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.shared_files import WholeModel, read_index, write_index
@@ -200,7 +200,7 @@ class ModelStore:
         whole = self.with_index(model_id)
         if whole is None:
             return
-        pieces, buffer = choose(whole.index), memoryview(bytearray(PIECE_BYTES))
+        pieces, buffer = choose(whole.index), piece_buffer()
         done, total = 0, sum(piece.length for piece in pieces)
         for piece in pieces:
             path = whole.path(piece)

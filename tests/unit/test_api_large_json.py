@@ -13,6 +13,7 @@ from pydantic_core import from_json
 
 from meshinfer.api import large_json
 from meshinfer.api.large_json import parse_in_steps
+from meshinfer.api.sse import to_json, to_json_in_steps
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -25,9 +26,10 @@ VALUES = st.recursive(
 def test_every_value_is_read(value: Any, ascii_only: bool, indent: int | None):
     data = json.dumps(value, ensure_ascii=ascii_only, indent=indent).encode()
     assert parse_in_steps(data) == from_json(data) == value
+    assert to_json_in_steps(value) == to_json(value)
 
 
-@pytest.mark.parametrize("text", ['"\\' * 500_000, "😀 и\n" * 300_000, "x" * 3_000_000])
+@pytest.mark.parametrize("text", ['"\\' * 500_000, "😀 и\n" * 300_000, "x" * 3_000_000, "x" + "€😀" * 200_000], ids=len)
 def test_long_texts_are_read_in_pieces(text: str):
     for ascii_only in (True, False):
         assert parse_in_steps(json.dumps({"a": [text]}, ensure_ascii=ascii_only).encode()) == {"a": [text]}

@@ -14,7 +14,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import read_range
 from meshinfer.models.filenames import is_weights
-from meshinfer.models.pieces import PIECE_BYTES, Piece
+from meshinfer.models.pieces import Piece, piece_buffer
 from meshinfer.models.sources.hub_errors import hub_errors
 from meshinfer.models.sources.hub_repository import open_hub_client
 
@@ -83,7 +83,7 @@ class HubPieces:
                     if file.tell() > end:
                         raise PeerLost(f"the hub sends more than the requested range of {run[0].file}")
             file.flush()
-            buffer = memoryview(bytearray(PIECE_BYTES))
+            buffer = piece_buffer()
             for piece in run:
                 read_range(Path(f"/dev/fd/{file.fileno()}"), piece.offset, buffer[: piece.length], piece.divided)
                 yield piece, buffer[: piece.length]

@@ -26,13 +26,13 @@ from meshinfer.models.filenames import PIECES
 from meshinfer.models.parts import ModelPart, PartStore, StoredPieces, read_piece
 from meshinfer.models.pieces import (
     MAX_INDEX_BYTES,
-    PIECE_BYTES,
     UNUSED,
     Piece,
     PieceIndex,
     bits_of,
     checksum_of,
     numbers_in,
+    piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.peer import CHUNK_BYTES, ReadChunk
@@ -135,7 +135,7 @@ class PieceExchange:
             raise UnknownModel(f"this node has nothing of {request.model_id} with digest {request.digest[:16]}…")
         if request.name == PIECES:
             return encode(stored.index)[request.offset : end]
-        held, data, buffer = stored.held, bytearray(), memoryview(bytearray(PIECE_BYTES))
+        held, data, buffer = stored.held, bytearray(), piece_buffer()
         for piece in stored.index.pieces:
             if piece.file == request.name and piece.offset < end and request.offset < piece.offset + piece.length:
                 if piece.number not in held or (piece.divided and not request.is_grouped):
@@ -261,7 +261,7 @@ class PieceExchange:
         Raises:
             NoRoom: the disk is full. CorruptModel: a file is damaged.
         """
-        info, buffer = stored.info, memoryview(bytearray(PIECE_BYTES))
+        info, buffer = stored.info, piece_buffer()
         part = self.parts.begin(info, stored.index, for_rank=request.ranks > 1)
         needed = pieces_of_share(request, part.index)
         missing = part.missing([piece for piece in needed if piece.number in stored.held], ProgressObserver())

@@ -9,7 +9,7 @@ from pathlib import Path
 from meshinfer.base.errors import UnknownModel
 from meshinfer.models.divided_tensors import DividedTensor, read_range, tensors_of_pieces
 from meshinfer.models.parts import StoredPieces
-from meshinfer.models.pieces import PIECE_BYTES, bits_of, numbers_in
+from meshinfer.models.pieces import bits_of, numbers_in, piece_buffer
 from meshinfer.transport.piece_channel import ReadPiece
 
 
@@ -46,7 +46,7 @@ class PieceFiles:
             for path, lengths, divided in zip(self.paths, self.lengths, self.divided, strict=True)
             for place in tensors_of_pieces(lengths, divided)
         ]
-        held, buffer = numbers_in(self.held, len(places)), memoryview(bytearray(PIECE_BYTES))
+        held, buffer = numbers_in(self.held, len(places)), piece_buffer()
 
         def read(number: int) -> memoryview:
             if number not in held:
