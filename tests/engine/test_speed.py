@@ -8,6 +8,7 @@ import subprocess
 import sys
 from dataclasses import astuple
 from pathlib import Path
+from types import SimpleNamespace
 
 import mlx.core as mx
 import msgspec
@@ -20,8 +21,8 @@ from meshinfer.engine.cpu.captured_graph import has_captures
 from meshinfer.engine.describe import describe_model
 from meshinfer.engine.loader import parameters_of
 from meshinfer.engine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
-from meshinfer.engine.platform import prepare_process
-from meshinfer.engine.speed import _stage, measure_speeds
+from meshinfer.engine.platform import Platform, prepare_process
+from meshinfer.engine.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of
 
 SMALL = LayerShape(hidden=256, intermediate=512, heads=4, kv_heads=2, vocabulary=1000)
@@ -40,15 +41,30 @@ def test_every_kind_gives_valid_rates(kind: str) -> None:
     assert measured.speed.flops_per_second > 0
 
 
-def test_cpu_has_row_and_pass_rates_for_quantised_weights() -> None:
-    """Without these rates, the cost model would underestimate further sessions and short chunks."""
-    platform = prepare_process()
-    if not platform.computes_float32:
-        pytest.skip("only applies to CPUs")
-    (measured,) = measure_speeds([("q4g32", LayerShape.parse("576x1536x9x3x1000"))], platform, seconds=1.0)
+def test_rates_are_those_of_a_simulated_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream, row, cache, flops, unpack = 8e9, 12e9, 5e9, 6e10, 2e9
+    clock = SimpleNamespace(seconds=0.0)
+
+    def decode(stage: _RandomStage) -> None:
+        own = stage.stage.own_caches(stage.cache)
+        if stage.shape == SMALL:  # narrow layers take no time, so there are no overheads
+            weights = stage.layer_bytes * (1 / stream + (stage.rows - 1) / row)
+            clock.seconds += len(own) * (weights + (0 if own[0].empty() else stage.context_bytes / cache))
+
+    def prefill(stage: _RandomStage, tokens: int) -> None:
+        work = 2 * tokens * (SMALL.weights + SMALL.hidden * tokens)
+        clock.seconds += CHUNK_LAYERS * (stage.layer_bytes / unpack + work / flops)
+
+    monkeypatch.setattr(_RandomStage, "decode", decode)
+    monkeypatch.setattr(_RandomStage, "prefill", prefill)
+    monkeypatch.setattr(Platform, "timer", lambda _: clock.seconds)
+    (measured,) = measure_speeds([("q4g32", SMALL)], prepare_process(), seconds=5.0, now=lambda: clock.seconds)
     speed = measured.speed
-    assert 0 < speed.row_bytes_per_second < 4 * speed.stream_bytes_per_second
-    assert 0 < speed.pass_bytes_per_second < 2 * speed.stream_bytes_per_second
+    assert speed.stream_bytes_per_second == pytest.approx(stream)
+    assert speed.row_bytes_per_second == pytest.approx(row)
+    assert speed.cache_bytes_per_second == pytest.approx(cache)
+    assert speed.flops_per_second == pytest.approx(flops)
+    assert speed.pass_bytes_per_second == pytest.approx(unpack)
 
 
 @pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels")

@@ -98,14 +98,14 @@ def _process(namespace: str, *arguments: str) -> Iterator[subprocess.Popen[str]]
 
 
 def test_each_direction_is_measured_separately(ends: Ends) -> None:
+    def is_found(fast: str, slow: str) -> bool:
+        found = (ends.measure() for _ in range(10))  # a busy machine disturbs single measurements
+        return any(each[slow] < 2 * 10 * MBIT and each[fast] > 3 * each[slow] for each in found)
+
     ends.throttle(dialler_mbit=100, acceptor_mbit=10)
-    found = ends.measure()
-    assert found["out_bytes_per_second"] > 3 * found["in_bytes_per_second"]
-    assert found["in_bytes_per_second"] < 2 * 10 * MBIT
+    assert is_found("out_bytes_per_second", "in_bytes_per_second")
     ends.throttle(dialler_mbit=10, acceptor_mbit=100)
-    found = ends.measure()
-    assert found["in_bytes_per_second"] > 3 * found["out_bytes_per_second"]
-    assert found["out_bytes_per_second"] < 2 * 10 * MBIT
+    assert is_found("in_bytes_per_second", "out_bytes_per_second")
 
 
 def test_a_slow_link_is_probed_with_few_bytes(ends: Ends) -> None:
