@@ -10,7 +10,7 @@ A captured step writes into the memory of the caches. The usual step before it m
 share their memory with others.
 
 The results have the same bits as those of usual steps. Models with other caches than plain keys and values, or with their
-own attention, always take usual steps.
+own attention, always take usual steps. Both kinds exchange the same sums, so the ranks of a tensor group need not agree on one.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ log = logging.getLogger(__name__)
 
 
 class CapturedSteps:
-    """The captured decode steps of a stage, by the number of their batch."""
+    """The captured decode steps of a stage, by the number of their batch.
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
+    Without `has_results`, steps compute only caches and sums, as further ranks of a tensor group do, and return ().
+    """
+
+    def __init__(self, stage: Stage, *, has_results: bool = True) -> None:
+        self._stage, self._has_results = stage, has_results
         self._steps: dict[int, _CapturedStep | None] = {}
         """None: the latest step of this batch was a usual one."""
         # A repository's own code may take the capacity of a cache for its length. mlx-lm's models are tested.
@@ -69,7 +72,7 @@ class CapturedSteps:
                 caches = _plain_caches(cache)
                 if not _free_tokens(caches):
                     return None
-                step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, cache)
+                step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, cache, self._has_results)
             except CannotCapture as reason:
                 log.debug("decode steps of %d rows are not captured: %s", rows, reason)
                 self._refused.add(rows)
@@ -88,8 +91,10 @@ class CapturedSteps:
 class _CapturedStep:
     """Runs a decode step and captures it."""
 
-    def __init__(self, stage: Stage, tokens: mx.array, carried: Sequence[mx.array], cache: Cache) -> None:
-        self._is_last = stage.is_last
+    def __init__(
+        self, stage: Stage, tokens: mx.array, carried: Sequence[mx.array], cache: Cache, has_results: bool
+    ) -> None:
+        self._has_logits = stage.is_last and has_results
         self._caches = _plain_caches(cache)
         self._free = _free_tokens(self._caches)
         first = self._caches[0]
@@ -104,6 +109,8 @@ class _CapturedStep:
             if any(len(stand_in.written) != 2 for stand_in in stand_ins.values()):
                 raise CannotCapture("it does not write each cache once")
             written = [array for stand_in in stand_ins.values() for array in stand_in.written]
+            if not has_results:
+                return written
             results = [outputs[:, -1, :]] if stage.is_last else outputs
             if any(result.dtype == mx.bfloat16 for result in results):
                 raise CannotCapture("it computes in bfloat16")
@@ -129,7 +136,7 @@ class _CapturedStep:
     def results(self) -> Any:
         """Copies, because a channel may still be sending them during the next step."""
         copies = tuple(mx.array(result) for result in self._results)
-        return copies[0] if self._is_last else copies
+        return copies[0] if self._has_logits else copies
 
     def _advance(self) -> None:
         self._free -= 1

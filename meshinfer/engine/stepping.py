@@ -85,9 +85,7 @@ class Stepper:
         # On a GPU, MLX computes a step while Python builds the next one, and the CPU may not reach an array's memory.
         # In a tensor group, sums over all ranks are computed while the graph is built.
         self._builds_ahead = mx.default_device().type == mx.DeviceType.cpu and seat.group is None
-        self._captured = CapturedSteps(stage)
-        if seat.group is not None:
-            self._captured.disable()
+        self._captured = CapturedSteps(stage, has_results=self._leads)
 
     @property
     def sessions(self) -> SessionTable:
@@ -197,7 +195,7 @@ class Stepper:
         if not decodes:
             self._captured.drop(control.cache)
         elif (results := self._captured.run(control.cache, tokens, carried, cache)) is not None:
-            return results
+            return results if self._leads else None
         if prepared:
             if prepared.fill(tokens, carried):
                 mx.eval(prepared.outputs, prepared.state)

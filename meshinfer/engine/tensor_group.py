@@ -26,6 +26,7 @@ from mlx_lm.models import minimax
 
 from meshinfer.engine.block_layers import BlockLinear
 from meshinfer.engine.buffers import from_bytes, spec_of, to_bytes
+from meshinfer.engine.cpu.captured_graph import host_call
 from meshinfer.engine.structure import NotSplittable, layers_of
 
 Exchange = Callable[[memoryview], Sequence[memoryview]]
@@ -57,6 +58,16 @@ class TensorGroup:
         parts = [from_bytes(spec, data) for data in self.exchange(to_bytes(own))]
         parts.insert(self._rank, own)
         return parts
+
+    def all_sum(self, own: mx.array) -> mx.array:
+        if self.mlx_group is not None:
+            return _computed(_mlx_all_sum(own, group=self.mlx_group))
+        return own if self.exchange is None else reduce(add, self.parts(own))
+
+    def all_gather(self, own: mx.array) -> mx.array:
+        if self.mlx_group is not None:
+            return _computed(_mlx_all_gather(own, group=self.mlx_group))
+        return mx.concatenate(self.parts(own), axis=0)
 
     def least(self, numbers: Sequence[int]) -> list[int]:
         """The least value of each number over all ranks."""
@@ -188,17 +199,13 @@ _mlx_sum_gradients: Any = distributed.sum_gradients
 def _all_sum(x: mx.array, *, group: Any = None, **options: Any) -> mx.array:
     if not isinstance(group, TensorGroup):
         return _mlx_all_sum(x, group=group, **options)
-    if group.mlx_group is not None:
-        return _computed(_mlx_all_sum(x, group=group.mlx_group))
-    return x if group.exchange is None else reduce(add, group.parts(x))
+    return host_call(group.all_sum, x, x.shape)
 
 
 def _all_gather(x: mx.array, *, group: Any = None, **options: Any) -> mx.array:
     if not isinstance(group, TensorGroup):
         return _mlx_all_gather(x, group=group, **options)
-    if group.mlx_group is not None:
-        return _computed(_mlx_all_gather(x, group=group.mlx_group))
-    return mx.concatenate(group.parts(x), axis=0)
+    return host_call(group.all_gather, x, (x.shape[0] * group.size(), *x.shape[1:]))
 
 
 def _computed(exchanged: mx.array) -> mx.array:

@@ -74,7 +74,7 @@ class LayerWork:
     expert_bytes: float = 0.0
     """Size of one expert."""
     is_captured: bool = False
-    """Whether a CPU runs its decode steps without building their graphs, unless it is a tensor rank."""
+    """Whether a CPU runs its decode steps without building their graphs."""
 
     def active_bytes(self, tokens: int) -> float:
         """Weights that a step with `tokens` tokens reads, which include every expert that at least one token uses.
@@ -203,7 +203,7 @@ def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context:
     cache_bytes = batch * (cached * layer.cache_bytes_per_token + layer.state_bytes)
     reading = weights_seconds + cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second)
     flops += batch * cached * layer.attention_flops_per_pair
-    graph = 0.0 if layer.is_captured and share == 1 else node.graph_seconds
+    graph = 0.0 if layer.is_captured else node.graph_seconds
     return share * max(reading, flops / node.flops_per_second) + node.layer_overhead_seconds + graph
 
 

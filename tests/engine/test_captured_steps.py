@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import importlib
 
 import mlx.core as mx
 import numpy as np
@@ -10,11 +11,12 @@ import pytest
 from every_model import LAYERS, SKIPPED, model_types, write_weights
 from local_pipeline import LocalPipeline, steppers
 from mlx_lm.models.cache import BatchKVCache
+from rank_threads import load_rank, on_all_ranks
 from tiny_models import make_model
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.captured_steps import CapturedSteps
-from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures
+from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
 from meshinfer.engine.loader import load_seat
 from meshinfer.engine.stage import Stage
 
@@ -99,6 +101,42 @@ def test_seats_run_captured_steps(monkeypatch):
     assert runs
 
 
+@pytest.mark.parametrize("name", ["llama", "qwen3_moe"])
+@pytest.mark.parametrize("capturing", [{0}, {1}, {0, 1}], ids=str)
+def test_any_tensor_rank_can_capture(tmp_path, name, capturing):
+    write_weights(tmp_path, name)
+    assert logits_of_group(tmp_path, capturing) == (logits_of_group(tmp_path, ())[0], 3 * len(capturing))
+
+
+def logits_of_group(directory, capturing) -> tuple[list[bytes], int]:
+    """The logits of four decode steps of two ranks, and how many steps the ranks in `capturing` have captured."""
+
+    def work(rank, meeting):
+        stage = load_rank(directory, 0, None, rank, meeting).stage
+        cache = stage.make_cache()
+        usual_step(stage, mx.array([[5, 17, 3]]), (), cache)
+        cache = [own.merge([own, own]) for own in cache]
+        captured, logits, count = CapturedSteps(stage, has_results=not rank), [], 0
+        for token in range(4):
+            step = mx.array([[token], [40 + token]]), (), cache
+            outputs = captured.run(1, *step) if rank in capturing else None
+            count += outputs is not None
+            logits.append(np.array(usual_step(stage, *step) if outputs is None else outputs).tobytes())
+        return logits, count
+
+    ranks = on_all_ranks(2, work)
+    return ranks[0][0], sum(count for _, count in ranks)
+
+
+def test_a_refused_graph_makes_no_host_calls():
+    """The usual step makes them afterwards. Other ranks would get each sum twice."""
+    x, calls = mx.array([1.0]), []
+    with pytest.raises(CannotCapture, match="reads results"):
+        CapturedGraph(lambda: [x + host_call(calls.append, x, x.shape).item()])
+    assert not calls
+    assert host_call(mx.negative, x, x.shape).item() == -1
+
+
 def test_a_graph_that_depends_on_results_is_refused():
     x = mx.array([1.0])
     with pytest.raises(CannotCapture, match="reads results"):
@@ -153,3 +191,22 @@ def test_every_model_type_has_the_same_bits(tmp_path, variant):
         if stage.structure.batches and any(compare(stage, [5])) and any(compare(stage, [1, 2, 3, 7] * 8)):
             captured.add(name)
     assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral"}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_every_shardable_model_type_has_the_same_bits(tmp_path):
+    captured = set()
+    for name in sorted({*model_types()} - {*SKIPPED}):
+        try:
+            if not hasattr(importlib.import_module(f"mlx_lm.models.{name}").Model, "shard"):
+                continue
+            write_weights(tmp_path, name, vocab_size=96)
+            expected, _ = logits_of_group(tmp_path, ())
+        except (MeshinferError, AttributeError, ImportError, LookupError, SystemExit, TypeError, ValueError):
+            continue  # it does not shard (test_tensor_groups.py), or has no batches
+        logits, count = logits_of_group(tmp_path, (0, 1))
+        assert logits == expected, name
+        if count:
+            captured.add(name)
+    assert captured >= {"llama", "qwen2", "qwen3", "qwen3_moe"}

@@ -121,7 +121,7 @@ def test_first_stage_embeds_and_last_stage_samples():
     )
 
 
-def test_only_captured_steps_of_a_whole_layer_save_the_time_of_their_graph():
+def test_only_captured_steps_save_the_time_of_their_graph():
     node, usual = replace(NODE, graph_seconds=0.25), LayerWork(1000.0, 10.0)
     captured = replace(usual, is_captured=True)
 
@@ -130,7 +130,7 @@ def test_only_captured_steps_of_a_whole_layer_save_the_time_of_their_graph():
 
     assert added(layer_decode_seconds, captured) == 0
     assert added(layer_decode_seconds, usual) == 0.25
-    assert added(layer_decode_seconds, captured, share=0.5) == 0.25
+    assert added(layer_decode_seconds, captured, share=0.5) == 0
     assert added(layer_prefill_seconds, captured) == 0.25
 
 

@@ -48,12 +48,15 @@ struct Capture {
   enum { building, awaiting_eval, collecting } phase = building;
   std::string error;
   std::vector<std::function<void()>> tasks;
+  std::vector<size_t> starts{0};  // of the tasks of each output, and their end
   // Owners of the memory that the tasks use. MLX never overwrites an input that has a second owner.
   std::vector<array> arrays;
   std::vector<std::shared_ptr<mx::Primitive>> primitives;
 
-  void run() const {
-    for (auto task : tasks) task();  // a copy: some tasks, such as softmax, advance the pointers that they hold
+  // Computes outputs [from, to). The earlier ones are computed already.
+  void run(int from, int to) const {
+    // A copy of each task: some, such as softmax, advance the pointers that they hold.
+    for (size_t i = starts.at(from); i < starts.at(to); ++i) std::function<void()>{tasks[i]}();
   }
 };
 
@@ -92,13 +95,9 @@ std::string refusal(const array& a) {
   return "";
 }
 
-void evaluate(Capture& capture, const std::vector<array>& outputs) {
-  std::vector<array> graph = sorted_graph(outputs);
-  for (const array& a : graph)
-    if (capture.error.empty() && is_lazy(a)) capture.error = refusal(a);
-  if (!capture.error.empty()) return;
-  capture.phase = Capture::collecting;
-  for (array& a : graph) {
+// Allocates what `output` depends on, and collects the tasks that compute it.
+void collect(Capture& capture, const array& output) {
+  for (array& a : sorted_graph({output})) {
     if (!is_lazy(a)) {
       capture.arrays.push_back(a);
       continue;
@@ -111,7 +110,16 @@ void evaluate(Capture& capture, const std::vector<array>& outputs) {
     for (array& result : results) result.set_status(array::available), capture.arrays.push_back(result);
     a.detach();
   }
-  capture.run();
+  capture.starts.push_back(capture.tasks.size());
+}
+
+void evaluate(Capture& capture, const std::vector<array>& outputs) {
+  const std::vector<array> graph = sorted_graph(outputs);
+  for (const array& a : graph)
+    if (capture.error.empty() && is_lazy(a)) capture.error = refusal(a);
+  if (!capture.error.empty()) return;
+  capture.phase = Capture::collecting;
+  for (const array& output : outputs) collect(capture, output);
 }
 
 }  // namespace
@@ -161,10 +169,10 @@ void meshinfer_capture_next_eval() { current->phase = Capture::awaiting_eval; }
 const char* meshinfer_capture_end() { return std::exchange(current, nullptr)->error.c_str(); }
 void meshinfer_capture_free(void* capture) { delete (Capture*)capture; }
 
-const char* meshinfer_capture_run(void* handle) {
+const char* meshinfer_capture_run(void* handle, int from, int to) {
   Capture& capture = *(Capture*)handle;
   try {
-    capture.run();
+    capture.run(from, to);
   } catch (const std::exception& error) {
     capture.error = error.what();
   }

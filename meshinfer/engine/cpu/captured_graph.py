@@ -5,9 +5,12 @@ from __future__ import annotations
 import ctypes
 import weakref
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import cache
+from typing import Any, NamedTuple
 
 import mlx.core as mx
+import numpy as np
 
 
 class CannotCapture(Exception):
@@ -17,6 +20,29 @@ class CannotCapture(Exception):
 def has_captures() -> bool:
     """Whether this process computes with the CPU kernels."""
     return mx.default_device().type == mx.DeviceType.cpu and hasattr(ctypes.CDLL(None), "meshinfer_capture_begin")
+
+
+class _HostCall(NamedTuple):
+    function: Callable[[mx.array], mx.array]
+    argument: mx.array
+    result: Any
+    """NumPy's view of the array from which the graph goes on."""
+
+
+_host_calls: ContextVar[list[_HostCall] | None] = ContextVar("host_calls", default=None)
+"""Those of the graph that this thread is building."""
+
+
+def host_call(function: Callable[[mx.array], mx.array], argument: mx.array, shape: Sequence[int]) -> mx.array:
+    """`function(argument)`, which has this `shape`. A captured graph calls the function in each run, and never before."""
+    calls = _host_calls.get()
+    if calls is None:
+        return function(argument)
+    if argument.dtype != mx.float32:
+        raise CannotCapture(f"it calls Python with {argument.dtype}")
+    result = mx.array(np.zeros(shape, np.float32))
+    calls.append(_HostCall(function, argument, np.asarray(result)))
+    return result * 1  # lazy, so that the capture notices a model that decides by its content
 
 
 class CapturedGraph:
@@ -33,19 +59,29 @@ class CapturedGraph:
         library = _library()
         self._handle = ctypes.c_void_p(library.meshinfer_capture_begin())
         weakref.finalize(self, library.meshinfer_capture_free, self._handle).atexit = False
+        self._calls: list[_HostCall] = []
+        building = _host_calls.set(self._calls)
         try:
             self.outputs = tuple(build())
             """Each run overwrites them."""
             library.meshinfer_capture_next_eval()
-            mx.eval(self.outputs)
+            mx.eval([call.argument for call in self._calls], self.outputs)
         finally:
+            _host_calls.reset(building)
             refusal = library.meshinfer_capture_end()
         if refusal:
             raise CannotCapture(refusal.decode())
+        self.run()
 
     def run(self) -> None:
         """Compute the outputs from what the memory of the inputs contains now."""
-        if error := _library().meshinfer_capture_run(self._handle):
+        for index, call in enumerate(self._calls):
+            self._compute(index, 1)
+            call.result[...] = call.function(call.argument)
+        self._compute(len(self._calls), len(self.outputs))
+
+    def _compute(self, first: int, count: int) -> None:
+        if error := _library().meshinfer_capture_run(self._handle, first, first + count):
             raise (MemoryError if error == b"std::bad_alloc" else RuntimeError)(error.decode())
 
 
