@@ -36,12 +36,14 @@ class Manifest:
     source: Annotated[str, sized(1, 4096)]
     """The source of the model, with its revision if there is one."""
     info: ModelInfo
+    hub: Annotated[str, sized(0, 2048)] = ""
+    """Address of the hub or mirror that has these weight files; empty if none is known."""
 
     @property
     def hub_source(self) -> str:
-        """`owner/name@revision` if the model was pulled from the hub, otherwise empty."""
+        """`ADDRESS owner/name@revision` if a hub has these weight files, otherwise empty."""
         kind, _, name = self.source.partition(" ")
-        return name if kind == "hub" else ""
+        return f"{self.hub} {name}" if kind == "hub" and self.hub else ""
 
     @property
     def size_bytes(self) -> int:

@@ -47,6 +47,7 @@ PULL_WAIT_SECONDS = 3600.0
 """How long a pull waits for another pull of the same model. Afterwards the model usually exists."""
 REMOVE_WAIT_SECONDS = 10.0
 _LOCK_LOOK_SECONDS = 0.5
+_HUB = "hub"
 _NOTE = "source"
 """A file in the directory of an unfinished model. It contains the model id, a line feed and the source."""
 
@@ -75,12 +76,21 @@ class PartialModel:
         """The source that was passed to `begin`; empty before that."""
         return _read_note(self.root)[1]
 
-    def begin(self, source: str) -> None:
+    @property
+    def hub(self) -> str:
+        """The address that was passed to `begin`: see `Manifest.hub`."""
+        note = self.root / _HUB
+        return note.read_text(encoding="utf-8") if note.exists() else ""
+
+    def begin(self, source: str, hub: str = "") -> None:
         """Continue an earlier attempt from the same source, or start with empty directories."""
         if _read_note(self.root) != (self.model_id, source):
             self.discard()
             self.root.mkdir(parents=True)
             (self.root / _NOTE).write_text(f"{self.model_id}\n{source}", encoding="utf-8")
+        (self.root / _HUB).unlink(missing_ok=True)
+        if hub:
+            (self.root / _HUB).write_text(hub, encoding="utf-8")
         self.files.mkdir(exist_ok=True)
         self.scratch.mkdir(exist_ok=True)
         (self.files / own_code.DECISION).unlink(missing_ok=True)  # of an earlier attempt
@@ -314,7 +324,7 @@ class ModelStore:
         check_model(staging.files, trusts_code=staging.trusts_code or as_listed)
         info = ModelInfo(describe(staging.files, model_id, watch), tuple(files))
         check_info(info, model_id)
-        manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info)
+        manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info, staging.hub)
         write_index(staging.files, info.files, watch)
         (staging.files / MANIFEST).write_bytes(encode_manifest(manifest))
         watch(f"storing {model_id}", manifest.size_bytes, manifest.size_bytes)

@@ -130,7 +130,7 @@ class AgentGroup(Generic[M]):
         return [name for name, agent in self.agents.items() if not agent.is_alive and name not in self.gone]
 
     def leave(self, name: str) -> None:
-        """Ask an agent to leave (SIGTERM) and wait. Raises RoomError if it does not end, or ends with an error."""
+        """Ask an agent to leave (SIGTERM) and wait. Raises AgentGroupError if it does not end, or ends with an error."""
         self.left.add(name)
         try:
             agent_process.end(self.agents[name].process, LEAVE_SECONDS)
@@ -288,7 +288,7 @@ def instances(agent: RunningAgent) -> list[dict[str, Any]]:
 
 
 def wait_for(what: str, seconds: float, is_so: Callable[[], bool]) -> None:
-    """Wait until `is_so()`. A failed HTTP request counts as False. Raises RoomError after `seconds`."""
+    """Wait until `is_so()`. A failed HTTP request counts as False. Raises AgentGroupError after `seconds`."""
     deadline = time.monotonic() + seconds
     while True:
         with contextlib.suppress(httpx.HTTPError):

@@ -163,7 +163,7 @@ class _Handler(BaseHTTPRequestHandler):
         rest, status = data[begin:end], 206 if first else 200
         if self.command == "HEAD":
             return self._reply(Reply(status, headers), size)
-        if self.command == "GET" and hub.cut_at and name == _WEIGHTS:
+        if self.command == "GET" and 0 < hub.cut_at < len(rest) and name == _WEIGHTS:
             cut, hub.cut_at = hub.cut_at, 0
             self.close_connection = True
             return self._reply(Reply(status, headers, rest[:cut]), len(rest))

@@ -414,7 +414,7 @@ class PiecesOffer:
     held: Annotated[bytes, sized(0, 128 * 1024)] = b""
     """The numbers of the pieces, as bits."""
     hub_source: Annotated[str, sized(0, 4096)] = ""
-    """`owner/name@revision` if the node pulled the model from the hub. The hub is never asked for other models."""
+    """`ADDRESS owner/name@revision` if the node pulled the files from a hub. No other hub is asked for them."""
 
 
 # --- errors -------------------------------------------------------------------------------------

@@ -91,4 +91,5 @@ def test_a_gguf_repository_is_described_from_its_header_as_it_will_be(hub: HubSe
     assert found.card.layers == card.layers
     assert found.card.embedding == card.embedding
     assert store.manifest(MODEL).source.startswith(f"hub {MODEL}@")  # type: ignore[union-attr]
+    assert not store.manifest(MODEL).hub_source, "the hub does not have the converted files"
     assert not (store.root / ".partial" / "owner--tiny-GGUF").exists()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import threading
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from layers_kit import TINY, Node, info_of, named
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.models.filenames import MANIFEST
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import hub_pieces
@@ -54,9 +56,11 @@ def hub(files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, pulled: ModelStore) -> Iterator[dict[NodeId, Node]]:
+def nodes(tmp_path: Path, pulled: ModelStore, hub: HubServer) -> Iterator[dict[NodeId, Node]]:
     """Anna has pulled the model from the hub."""
     shutil.copytree(pulled.root, tmp_path / "anna")
+    (manifest,) = (tmp_path / "anna").rglob(MANIFEST)  # each test has a hub on another port
+    manifest.write_text(manifest.read_text().replace(pulled.manifest(TINY).hub, hub.url))
     found: dict[NodeId, Node] = {}
     for name in ("anna", "ben"):
         Node(name, tmp_path / name, found)
@@ -108,7 +112,7 @@ async def test_a_rank_gets_its_rows_from_the_hub_and_its_columns_from_nodes(
     assert from_hub == {piece.number for piece in needed if piece.file == WEIGHTS and not piece.divided}
 
 
-@pytest.mark.parametrize("fault", ["refusal", "login page", "other bytes", "cut", "offline"])
+@pytest.mark.parametrize("fault", ["refusal", "login page", "other bytes", "cut", "offline", "another hub"])
 async def test_nodes_send_what_the_hub_does_not(
     hub: HubServer,
     nodes: dict[NodeId, Node],
@@ -122,6 +126,8 @@ async def test_nodes_send_what_the_hub_does_not(
     hub.cut_at = 10 if fault == "cut" else 0
     hub.repositories[TINY][WEIGHTS] = right[::-1] if fault == "other bytes" else right
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", fault == "offline")
+    if fault == "another hub":
+        use_hub(monkeypatch, hub.url.replace("127.0.0.1", "localhost"))
     anna, ben = named(nodes, "anna", "ben")
     part = await ben.fetch(info_of(anna), 0, 2)
     assert not from_hub
@@ -131,7 +137,23 @@ async def test_nodes_send_what_the_hub_does_not(
 def test_only_models_of_the_hub_name_it_as_their_source(tmp_path: Path, files: Path, pulled: ModelStore):
     store = ModelStore(tmp_path)
     pull(str(files), store, lambda _: None, TINY, describe=describe)
-    assert (store.manifest(TINY).hub_source, pulled.manifest(TINY).hub_source) == ("", SOURCE)
+    assert store.manifest(TINY).hub_source == ""
+    assert re.fullmatch(rf"http://127.0.0.1:\d+ {SOURCE}", pulled.manifest(TINY).hub_source)
+
+
+async def test_a_download_does_not_wait_for_the_hub_to_connect(
+    nodes: dict[NodeId, Node], files: Path, monkeypatch: pytest.MonkeyPatch
+):
+    connecting, done, first_call, receive = threading.Event(), threading.Event(), iter([True]), Download._receive
+    monkeypatch.setattr(HubSender, "should_start", lambda *_: next(first_call, False))
+    monkeypatch.setattr(hub_pieces.HubPieces, "connect", lambda *_: connecting.set() or done.wait())
+    monkeypatch.setattr(Download, "_receive", lambda *arguments: connecting.wait(60) and receive(*arguments))
+    anna, ben = named(nodes, "anna", "ben")
+    try:
+        part = await ben.fetch(info_of(anna), 0, 2)
+    finally:
+        done.set()
+    assert (part.files / WEIGHTS).read_bytes() == (files / WEIGHTS).read_bytes()
 
 
 @pytest.mark.parametrize(
@@ -145,13 +167,16 @@ def test_the_hub_is_asked_only_in_long_waits(part: ModelPart, rate: float, copie
     assert sum(sender.should_start(int(rate * second)) for second in range(20)) == starts
 
 
-@pytest.mark.usefixtures("hub")
 @pytest.mark.parametrize(("rate_of_nodes", "is_kept"), [(1, True), (100_000, False)])
-def test_a_hub_that_is_slower_than_the_nodes_is_dropped(part: ModelPart, rate_of_nodes: int, is_kept: bool):
+def test_a_hub_that_is_slower_than_the_nodes_is_dropped(
+    hub: HubServer, part: ModelPart, rate_of_nodes: int, is_kept: bool
+):
     pieces = [piece for piece in part.index.pieces if piece.file == WEIGHTS]
     queue = piece_queue.PieceQueue(pieces)
-    sender = HubSender(SOURCE, part, pieces, queue, lambda: True, count().__next__)  # at most 64 KiB in each second
+    sender = HubSender(f"{hub.url} {SOURCE}", part, pieces, queue, lambda: True, count().__next__)  # up to 64 KiB/s
     assert any(sender.should_start(rate_of_nodes * second) for second in range(20))
     sender.run()
     assert len(part.held) == (len(pieces) if is_kept else 0)
+    assert sender.received_bytes == sum(piece.length for piece in pieces if is_kept)
+    assert ("slower" in sender.state) != is_kept
     assert queue.take_all(NodeId("anna"), pieces) != is_kept

@@ -105,7 +105,7 @@ class HubSource:
             raise PeerLost(
                 f"{lost.what}; the hub's cache on this machine has only a part: {half.what}", do=lost.do or ELSEWHERE
             ) from None
-        staging.begin(f"hub {self.repository}@{directory.name}")
+        staging.begin(f"hub {self.repository}@{directory.name}")  # the cache does not say which hub it is from
         take_model(directory, staging, watch)
         return {}
 
@@ -128,7 +128,7 @@ def prepare(
     """
     names = [file.name for file in listed]
     check_names(names, where=repository.name)
-    staging.begin(f"hub {repository.name}@{revision}")
+    staging.begin(f"hub {repository.name}@{revision}", endpoint())
     repository.fetch(revision, [file for file in listed if file.name in (CONFIG, WEIGHTS_INDEX)], staging, watch)
     with _discarded_if_refused(staging):
         config = read_json(staging.files / CONFIG)

@@ -15,7 +15,7 @@ from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import read_range
 from meshinfer.models.filenames import is_weights
 from meshinfer.models.pieces import Piece, piece_buffer
-from meshinfer.models.sources.hub_errors import hub_errors
+from meshinfer.models.sources.hub_errors import endpoint, hub_errors
 from meshinfer.models.sources.hub_repository import open_hub_client
 
 RANGE_BYTES = 64 * MIB
@@ -45,21 +45,28 @@ def contiguous_runs(pieces: Iterable[Piece]) -> list[list[Piece]]:
 
 
 class HubPieces:
-    """A connection to `source`, which is `owner/name@revision`. Temporary files go to the directory `scratch`.
+    """A connection to `source`, which is `ADDRESS owner/name@revision`. Temporary files go to the directory `scratch`.
 
     Raises:
-        PeerLost: HF_HUB_OFFLINE is set. BadInput: the proxy or the token cannot be used.
+        PeerLost: HF_HUB_OFFLINE is set, or this node uses another hub. BadInput: the proxy or the token cannot be used.
     """
 
     def __init__(self, source: str, scratch: Path) -> None:
         if constants.HF_HUB_OFFLINE:
             raise PeerLost("HF_HUB_OFFLINE is set")
-        self._repository, _, self._revision = source.rpartition("@")
+        address, _, name = source.rpartition(" ")
+        if address != endpoint():  # a company's mirror may have models whose names are secret
+            raise PeerLost("this node uses another hub")
+        self._repository, _, self._revision = name.rpartition("@")
         self._scratch = scratch
         self._client = open_hub_client(SILENCE_SECONDS)
 
     def close(self) -> None:
         self._client.close()
+
+    def connect(self, file: str) -> None:
+        """Read one byte of `file`. Without internet this can take a minute: DNS ignores the timeout. Raises as `read`."""
+        self._receive(file, 0, 1, len)
 
     def read(self, run: Sequence[Piece], count: Callable[[int], None]) -> Iterator[tuple[Piece, memoryview]]:
         """The pieces of a run with their unverified bytes, each valid until the next one.
@@ -70,20 +77,23 @@ class HubPieces:
             MeshinferError, OSError: the hub does not send the range, or the disk is full.
         """
         # A file, because a tensor of experts can have gigabytes. It has no name, so a kill leaves nothing behind.
-        with tempfile.TemporaryFile(dir=self._scratch) as file, hub_errors(self._repository):
+        with tempfile.TemporaryFile(dir=self._scratch) as file:
             begin, end = run[0].offset, run[-1].offset + run[-1].length
-            url = hf_hub_url(self._repository, run[0].file, revision=self._revision)
-            headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
             file.seek(begin)
-            with self._client.stream("GET", url, headers=headers) as response:
-                if response.status_code != HTTPStatus.PARTIAL_CONTENT:
-                    raise PeerLost(f"the hub answers {response.status_code} for a range of {run[0].file}")
-                for block in response.iter_raw():
-                    count(file.write(block))
-                    if file.tell() > end:
-                        raise PeerLost(f"the hub sends more than the requested range of {run[0].file}")
+            self._receive(run[0].file, begin, end, lambda block: count(file.write(block)))
             file.flush()
             buffer = piece_buffer()
             for piece in run:
                 read_range(Path(f"/dev/fd/{file.fileno()}"), piece.offset, buffer[: piece.length], piece.divided)
                 yield piece, buffer[: piece.length]
+
+    def _receive(self, file: str, begin: int, end: int, take: Callable[[bytes], object]) -> None:
+        url = hf_hub_url(self._repository, file, revision=self._revision)
+        headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
+        with hub_errors(self._repository), self._client.stream("GET", url, headers=headers) as response:
+            if response.status_code != HTTPStatus.PARTIAL_CONTENT:
+                raise PeerLost(f"the hub answers {response.status_code} for a range of {file}")
+            for block in response.iter_raw():
+                if response.num_bytes_downloaded > end - begin:
+                    raise PeerLost(f"the hub sends more than the requested range of {file}")
+                take(block)

@@ -87,6 +87,7 @@ class Download:
         ]
         source = next((holder.hub_source for holder in holders if holder.hub_source), "")
         self._hub = HubSender(source, part, pieces, self._queue, lambda: self.network_share == 1) if source else None
+        self._hub_thread = threading.Thread(target=self._hub and self._hub.run, name="pieces from the hub", daemon=True)
 
     def start(self) -> None:
         for thread in self._threads:
@@ -95,12 +96,19 @@ class Download:
     def wait(self, seconds: float) -> bool:
         """Wait for the end of the download, for at most `seconds`. Returns whether it has ended."""
         if self._hub and self._hub.should_start(self.received_bytes):
-            self._threads.append(threading.Thread(target=self._hub.run, name="pieces from the hub", daemon=True))
-            self._threads[-1].start()
+            self._hub_thread.start()
+        threads = [*self._threads, self._hub_thread] if self._hub and self._hub.is_connected else self._threads
         deadline = time.monotonic() + seconds
-        for thread in self._threads:
+        for thread in threads:
             thread.join(max(0.0, deadline - time.monotonic()))
-        return not any(thread.is_alive() for thread in self._threads)
+        if any(thread.is_alive() for thread in threads):
+            return False
+        self._queue.end()  # the hub may still be connecting
+        return True
+
+    @property
+    def hub_state(self) -> str:
+        return self._hub.state if self._hub else ""
 
     def stop(self) -> None:
         """Let every thread end soon."""

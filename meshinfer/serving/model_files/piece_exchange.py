@@ -19,7 +19,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, UnknownModel
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.disk import disk_errors, require_free
 from meshinfer.models.filenames import PIECES
@@ -71,6 +71,8 @@ TRIES = 4
 
 class NotShared(MeshinferError):
     """No holder of the model can send parts of it."""
+
+    code = Refused.code
 
 
 class PieceExchange:
@@ -331,7 +333,10 @@ class PieceExchange:
                 )
             if not silent and (failures or trio.current_time() > deadline or not nodes):
                 why = failures[0].what if failures else "none has indexed it"
-                raise NotShared(f"no node sends parts of {info.card.model_id} ({why})")
+                raise NotShared(
+                    f"no node sends parts of {info.card.model_id} ({why})",
+                    do="update meshinfer on the nodes that have it, or pull it without --spread",
+                )
             await trio.sleep(2.0**silent / 4)
 
     async def _ask(self, info: ModelInfo, nodes: Sequence[NodeId]) -> tuple[list[Holder], list[MeshinferError]]:

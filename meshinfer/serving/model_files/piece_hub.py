@@ -5,7 +5,7 @@ The nodes send pieces from the first layer on, and the hub from the last one. Af
 
 from __future__ import annotations
 
-import logging
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -15,8 +15,6 @@ from meshinfer.base.ids import NodeId
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece
 from meshinfer.serving.model_files.piece_queue import PieceQueue
-
-log = logging.getLogger(__name__)
 
 MEASURE_SECONDS = 5.0
 """Rates are measured over this time."""
@@ -31,7 +29,7 @@ class HubSender:
     """The hub as one more sender of a download.
 
     Args:
-        source: `owner/name@revision`.
+        source: `ADDRESS owner/name@revision`.
         part, pieces, queue: those of the download.
         is_urgent: whether the download may use all of the network at present.
         clock: returns seconds.
@@ -51,7 +49,10 @@ class HubSender:
         self._total_bytes = sum(piece.length for piece in pieces)
         self._measured_since = clock(), 0
         self._rate_to_beat = 0.0
-        self.received_bytes = 0
+        self.received_bytes = self._stored_bytes = 0
+        self.is_connected = False
+        self.state = ""
+        """One sentence for the agent's log."""
 
     def should_start(self, bytes_from_nodes: int) -> bool:
         """Whether the nodes are so slow that the hub is worth a try. Called regularly; true at most once."""
@@ -71,25 +72,40 @@ class HubSender:
         try:
             self._fetch()
         except Exception as error:  # noqa: BLE001 - the download does not depend on the hub
-            log.info("no more pieces of %s come from the hub: %s", self._source, error)
+            self.state = f"only the other nodes send, not the hub: {error}"
         finally:
+            self.received_bytes = self._stored_bytes
             self._queue.lost(_HUB)
 
     def _fetch(self) -> None:
         from meshinfer.models.sources import hub_pieces  # noqa: PLC0415 - the hub's library takes 0.6 s to import
 
+        position = {piece.number: index for index, piece in enumerate(self._pieces)}
+        runs = sorted(hub_pieces.contiguous_runs(self._pieces), key=lambda run: -position[run[0].number])
+        if not runs:
+            return
+        longest = max(sum(piece.length for piece in run) for run in runs)
+        if shutil.disk_usage(self._part.root).free < self._total_bytes + longest:
+            raise PeerLost("the disk has no space for its temporary file")
         with closing(hub_pieces.HubPieces(self._source, self._part.root)) as hub:
+            hub.connect(runs[0][0].file)  # before it takes pieces, for which the nodes would wait
+            self.is_connected, self.state = True, "the other nodes are slow, so the hub sends too"
             self._measured_since = self._clock(), 0
-            position = {piece.number: index for index, piece in enumerate(self._pieces)}
-            for run in sorted(hub_pieces.contiguous_runs(self._pieces), key=lambda run: -position[run[0].number]):
-                if not self._queue.take_all(_HUB, run):
-                    continue
-                for piece, data in hub.read(run, self._count):
-                    if self._queue.has_ended:
-                        return
-                    if piece.is_damaged(data) or not self._part.write(piece, [data]):
-                        raise CorruptModel(f"its {piece.file} differs from that of the nodes")
-                    self._queue.came(piece)
+            for run in runs:
+                if self._queue.take_all(_HUB, run):
+                    for piece, data in hub.read(run, self._count):
+                        if self._queue.has_ended:
+                            return
+                        self._store(piece, data)
+
+    def _store(self, piece: Piece, data: memoryview) -> None:
+        began = self._clock()
+        if piece.is_damaged(data) or not self._part.write(piece, [data]):
+            raise CorruptModel(f"its {piece.file} differs from that of the nodes")
+        self._queue.came(piece)
+        self._stored_bytes += piece.length
+        since, before = self._measured_since
+        self._measured_since = since + self._clock() - began, before  # the disk's time is not the hub's
 
     def _count(self, length: int) -> None:
         self.received_bytes += length

@@ -75,6 +75,8 @@ class DownloadReport:
     is_over: bool
     has_dialled: bool = False
     damaged: tuple[tuple[int, tuple[NodeId, ...]], ...] = ()
+    hub_state: str = ""
+    """See `HubSender.state`."""
 
 
 @dataclass(frozen=True, slots=True)

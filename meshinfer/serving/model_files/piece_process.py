@@ -207,6 +207,8 @@ class _RemoteDownload:
         except MeshinferError as error:
             self._failure, self._is_running = error, False
             return True
+        if last.hub_state not in ("", self._last and self._last.hub_state):
+            log.info("%s: %s", self._part.info.card.model_id, last.hub_state)
         self._last, self._is_running = last, not last.is_over
         self._part.count_as_held(last.stored)
         return last.is_over

@@ -84,7 +84,9 @@ class _Worker:
         is_over, held = download.wait(0), part.held
         if not is_over:
             self._downloads[number] = download, part, held
-            return DownloadReport(download.received_bytes, tuple(held - known), is_over=False)
+            return DownloadReport(
+                download.received_bytes, tuple(held - known), is_over=False, hub_state=download.hub_state
+            )
         del self._downloads[number]
         outcome = download.outcome()
         damaged = tuple(outcome.damaged.items())
