@@ -24,6 +24,7 @@ from meshinfer.api.backend import MemberEntry
 from meshinfer.api.guard import is_loopback
 from meshinfer.api.recent_warnings import RecentWarnings
 from meshinfer.api.serving_backend import ServingBackend
+from meshinfer.base.allocator import map_large_blocks
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
@@ -137,6 +138,7 @@ async def run_agent(
     """
     name = settings.name or socket.gethostname().partition(".")[0]
     begin_ticks()
+    map_large_blocks()
     sys.setswitchinterval(SWITCH_SECONDS)
     warnings = RecentWarnings()
     with warnings.listening(), one_agent(settings.home), listen(settings) as listener:

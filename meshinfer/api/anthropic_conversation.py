@@ -14,6 +14,7 @@ from typing import Any
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.request_fields import text_field
 from meshinfer.api.validation import shown, what_is
+from meshinfer.base.long_text import join_in_steps
 
 Block = Mapping[str, Any]
 
@@ -44,7 +45,7 @@ def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tup
         elif role != "system":
             raise BadParameter(f"{path}.role", what_is(f"{path}.role", role), expected="'user' or 'assistant'")
         elif not (message.get("clear_at") == "next_user_message" and index < last_user):
-            text = "\n\n".join(_text(block, where) for where, block in content if not _changes_tools(block))
+            text = join_in_steps([_text(block, where) for where, block in content if not _changes_tools(block)], "\n\n")
             out += [{"role": "system", "content": text}] if text else []
     return tuple(out)
 
@@ -52,7 +53,7 @@ def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tup
 def system_text(system: Any) -> str:
     """The system prompt, which is a text or a list of blocks."""
     texts = [_text(block, path) for path, block in blocks_of(system or "", "system")]
-    return "\n\n".join(text for text in texts if not text.startswith(_BILLING))
+    return join_in_steps([text for text in texts if not text.startswith(_BILLING)], "\n\n")
 
 
 def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
@@ -81,18 +82,18 @@ def _user(content: list[tuple[str, Block]]) -> list[dict[str, Any]]:
             texts.append(_text(block, path))
             continue
         if texts:
-            out.append({"role": "user", "content": "\n".join(texts)})
+            out.append({"role": "user", "content": join_in_steps(texts, "\n")})
             texts = []
         call_id = text_field(block, "tool_use_id", path)
         out.append({"role": "tool", "tool_call_id": call_id, "content": _result(block, path)})
     if texts or not out:
-        out.append({"role": "user", "content": "\n".join(texts)})
+        out.append({"role": "user", "content": join_in_steps(texts, "\n")})
     return out
 
 
 def _result(block: Block, path: str) -> str:
     parts = blocks_of(block.get("content") or "", f"{path}.content")
-    text = "\n".join(_text(part, where, in_result=True) for where, part in parts)
+    text = join_in_steps([_text(part, where, in_result=True) for where, part in parts], "\n")
     return f"Error: {text}" if block.get("is_error") else text
 
 
@@ -111,13 +112,18 @@ def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
                 calls.append({"id": text_field(block, "id", path), "type": "function", "function": function})
             case _:
                 texts.append(_text(block, path))
-    out: dict[str, Any] = {"role": "assistant", "content": "".join(texts)}
+    out: dict[str, Any] = {"role": "assistant", "content": join_in_steps(texts)}
     if any(thoughts):
-        out["reasoning_content"] = "\n".join(thoughts)
+        out["reasoning_content"] = join_in_steps(thoughts, "\n")
     return {**out, "tool_calls": calls} if calls else out
 
 
 # --- blocks ---------------------------------------------------------------------------------------
+
+
+def _given(block: Block, path: str, *names: str) -> list[str]:
+    """Those of these optional texts that the block has."""
+    return [text_field(block, name, path) for name in names if block.get(name)]
 
 
 def _text(block: Block, path: str, *, in_result: bool = False) -> str:
@@ -131,12 +137,12 @@ def _text(block: Block, path: str, *, in_result: bool = False) -> str:
             if isinstance(source, Mapping) and kind in ("text", "content"):
                 inner = blocks_of(source.get("data" if kind == "text" else "content"), f"{path}.source")
                 texts = (_text(part, where, in_result=in_result) for where, part in inner)
-                return "\n".join(filter(None, (block.get("title"), block.get("context"), *texts)))
+                return join_in_steps([*_given(block, path, "title", "context"), *filter(None, texts)], "\n")
             what = "a document that is not text"
         case "search_result":
             inner = blocks_of(block.get("content"), f"{path}.content")
             texts = (_text(part, where, in_result=in_result) for where, part in inner)
-            return "\n".join(filter(None, (block.get("title"), block.get("source"), *texts)))
+            return join_in_steps([*_given(block, path, "title", "source"), *filter(None, texts)], "\n")
         case "tool_reference":
             return f"The tool {text_field(block, 'tool_name', path)} can be called now."
         case "image":

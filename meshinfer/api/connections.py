@@ -23,10 +23,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import h11
 import trio
 from h2.errors import ErrorCodes
 from h2.events import DataReceived, Event
 from h2.exceptions import ProtocolError
+from h11._receivebuffer import ReceiveBuffer
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, RawData
@@ -56,6 +58,8 @@ READ_AHEAD_PIECES = 16
 then, is only noticed when the response is written."""
 HANDLING_SECONDS = 0.5
 """Time to handle what a client sent before it left. Some close their side of the connection right after a request."""
+MAX_HEADERS = 1024
+"""Of an HTTP/1.1 request. They are parsed in one step, which takes a slow machine 10 ms. Other servers allow about 100."""
 _PIECE_BYTES = 16 * 1024
 _CONNECTION_DROP_TIME = 0x80  # macOS's name for it, from <netinet/tcp.h>; Python has none
 
@@ -140,10 +144,24 @@ class _Http2(H2Protocol):
         await self._flush()
 
 
+class _LimitedHeaders(ReceiveBuffer):
+    """h11 limits the bytes of headers and trailers, but not their number."""
+
+    def maybe_extract_lines(self) -> list[bytearray] | None:
+        lines = super().maybe_extract_lines()
+        if lines and len(lines) > 1 + MAX_HEADERS:
+            raise h11.LocalProtocolError("too many headers", error_status_hint=431)
+        return lines
+
+
 class _Protocol(ProtocolWrapper):
     """HTTP/1.1, or HTTP/2 if the client begins with it or asks for it."""
 
     patience_seconds = PATIENCE_SECONDS
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        vars(self.protocol.connection)["_receive_buffer"] = _LimitedHeaders()
 
     async def handle(self, event: Any) -> None:
         try:

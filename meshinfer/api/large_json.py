@@ -1,4 +1,4 @@
-"""Parses large JSON in a thread, in small steps that let the event loop run in between. Pure.
+"""Parses and writes large JSON in a thread, in small steps that let the event loop run in between. Pure.
 
 A parser in C keeps Python's global lock until it returns: 32 MiB take it 20 ms if they are one text, but 2 s if they are
 small values. Meanwhile no other thread runs. Here structure is read in Python, which lets other threads run every few
@@ -13,6 +13,9 @@ import re
 from typing import Any
 
 from pydantic_core import from_json
+
+from meshinfer.api.sse import to_json
+from meshinfer.base.long_text import join_in_steps
 
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
@@ -47,6 +50,28 @@ def parse_in_steps(data: bytes | bytearray) -> Any:
     except ValueError as error:
         # Its traceback refers to all values that were read. They are freed here, in the thread.
         raise error.with_traceback(None) from None
+
+
+def to_json_in_steps(value: Any) -> bytearray:
+    """As `to_json`, for what a client has sent: slower, but other threads run meanwhile."""
+    out = bytearray()
+    _append(out, value)
+    return out
+
+
+def _append(out: bytearray, value: Any) -> None:
+    if isinstance(value, dict) and value:
+        for index, (key, item) in enumerate(value.items()):
+            out += (b"," if index else b"{") + to_json(key) + b":"
+            _append(out, item)
+        out += b"}"
+    elif isinstance(value, list) and value:
+        for index, item in enumerate(value):
+            out += b"," if index else b"["
+            _append(out, item)
+        out += b"]"
+    else:
+        out += to_json(value)
 
 
 class _Parser:
@@ -95,7 +120,7 @@ class _Parser:
         return from_json(match[0], allow_inf_nan=False)
 
     def _text(self) -> str:
-        text = ""  # CPython extends it in place; `join` would copy all of it in one step
+        pieces: list[str] = []
         self._at += 1
         while True:
             match = _TEXT.match(self._source, self._at)
@@ -103,12 +128,12 @@ class _Parser:
             if match.end() == self._at:
                 break
             piece = match[0]
-            text += from_json(b'"%b"' % piece) if b"\\" in piece else piece.decode()
+            pieces.append(from_json(b'"%b"' % piece) if b"\\" in piece else piece.decode())
             self._at = match.end()
         if self._source[self._at : self._at + 1] != b'"':
             raise self._error("control character or end inside a string")
         self._at += 1
-        return text
+        return join_in_steps(pieces)
 
     def _array(self, depth: int) -> list[Any]:
         self._enter()

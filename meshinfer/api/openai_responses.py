@@ -20,6 +20,7 @@ from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generated_schemas import OpenAiResponse
 from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai_request import answer_format_of
 from meshinfer.api.openai_tools import MAX_TOOLS
 from meshinfer.api.request_fields import (
@@ -36,7 +37,7 @@ from meshinfer.api.responses_items import Item, items_of, template_messages
 from meshinfer.api.responses_memory import Remembered, ResponseMemory
 from meshinfer.api.responses_output import ResponsesDialect
 from meshinfer.api.responses_tools import callable_tools, offered_tools
-from meshinfer.api.sse import to_json, to_json_in_steps
+from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter
 
 MAX_METADATA_BYTES = 16 * 1024

@@ -15,6 +15,7 @@ from meshinfer.api.large_json import parse_in_steps
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
+from meshinfer.base.long_text import join_in_steps
 from meshinfer.models.catalogue import parse_model_name
 
 # Maximum number of stop strings. OpenAI allows 4, other servers up to 32.
@@ -146,7 +147,7 @@ def join_parts(content: Any) -> Any:
             what = f"has part {index} of type {shown(kind)}" if is_other else f"has part {index} without text"
             raise PydanticCustomError("part", "{what}", {"what": what})
         texts.append(text)
-    return "".join(texts)
+    return join_in_steps(texts)
 
 
 def engine_top_p(top_p: float | None) -> float | None:

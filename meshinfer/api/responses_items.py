@@ -14,6 +14,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.request_fields import parsed_arguments, text_field
 from meshinfer.api.responses_tools import shown_name
 from meshinfer.api.validation import shown, what_is
+from meshinfer.base.long_text import join_in_steps
 
 Item = Mapping[str, Any]
 
@@ -111,7 +112,7 @@ def _text(content: Any, path: str, *, separator: str = "", in_result: bool = Fal
         return content
     if not isinstance(content, list):
         raise BadParameter(path, what_is(path, content), expected="text or a list of parts")
-    return separator.join(_part_texts(content, path, in_result=in_result))
+    return join_in_steps(list(_part_texts(content, path, in_result=in_result)), separator)
 
 
 def _part_texts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[str]:

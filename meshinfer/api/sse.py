@@ -21,28 +21,6 @@ def to_json(value: Any) -> bytes:
     return _encoder.encode(value)
 
 
-def to_json_in_steps(value: Any) -> bytearray:
-    """As `to_json`, for what a client has sent: slower, but other threads run meanwhile."""
-    out = bytearray()
-    _append(out, value)
-    return out
-
-
-def _append(out: bytearray, value: Any) -> None:
-    if isinstance(value, dict) and value:
-        for index, (key, item) in enumerate(value.items()):
-            out += (b"," if index else b"{") + to_json(key) + b":"
-            _append(out, item)
-        out += b"}"
-    elif isinstance(value, list) and value:
-        for index, item in enumerate(value):
-            out += b"," if index else b"["
-            _append(out, item)
-        out += b"]"
-    else:
-        out += to_json(value)
-
-
 def data_event(value: Any) -> bytes:
     return b"data: " + to_json(value) + b"\n\n"
 

@@ -14,17 +14,17 @@ The device is the one that MLX reports.
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import resource
 import sys
 import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
+from meshinfer.base.allocator import map_large_blocks
 from meshinfer.engine.cpu.library import KernelStatus, use_kernels
 
 
@@ -77,7 +77,7 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
     import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
 
     if sys.platform.startswith("linux"):
-        _return_freed_memory()
+        map_large_blocks()
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
         _import_mlx_lm()
     on_cpu = mx.default_device().type == mx.DeviceType.cpu
@@ -93,20 +93,6 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
         blas=kernels.told,
         kernels=kernels if on_cpu else KernelStatus(kernels.told),
     )
-
-
-def _return_freed_memory() -> None:
-    """Have glibc map each large array by itself, so that its memory is free when it is.
-
-    By default it soon takes arrays of up to 32 MiB from its heaps. A model with four sessions then holds 20 to 50 MiB of freed
-    memory between arrays.
-    """
-    with suppress(AttributeError):  # another libc
-        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 512 * 1024)
-        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 8 * 1024**2)
-
-
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def _import_mlx_lm() -> None:

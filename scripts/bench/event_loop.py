@@ -213,6 +213,10 @@ def after_answer(text: str) -> list[dict[str, Any]]:
     return [asked, {"role": "assistant", "content": text}, asked]
 
 
+def in_parts() -> list[dict[str, Any]]:
+    return [{"role": "user", "content": [{"type": "text", "text": text} for text in (WORDS * 570_000, "😀")]}]
+
+
 def with_picture(size: int) -> list[dict[str, Any]]:
     picture = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "iVBO" * (size // 4)}}
     return [{"role": "user", "content": [{"type": "text", "text": "What is this?"}, picture]}]
@@ -266,6 +270,11 @@ SINGLE = (
     Case(
         "an earlier answer of 30 MB", _CHAT, lambda: chat_with(messages=after_answer(WORDS * (30 * MIB // len(WORDS))))
     ),
+    Case("30 MB of words and an emoji", _CHAT, lambda: chat_with(messages=after_answer(WORDS * 570_000 + "😀"))),
+    *(
+        Case(f"{path}: 30 MB in two parts", path, lambda: {"model": MODEL, "max_tokens": 1, "messages": in_parts()})
+        for path in (_CHAT, "/v1/messages")
+    ),
     Case("a path of 60,000 slashes", "/" * 60_000, lambda: b"", "GET"),
     Case("a measured prompt of 4 million tokens", "/bench/completions", lambda: _bench(2**22)),
     Case("embeddings of 16 MB", "/v1/embeddings", lambda: {"model": MODEL, "input": [WORDS] * 290_000}),
@@ -284,6 +293,7 @@ SINGLE = (
     ),
     Case("1,000 headers", "/healthz", lambda: b"", "GET", {f"x-header-{index}": "value" for index in range(1000)}),
     Case("10,000 headers", "/healthz", lambda: b"", "GET", {f"x-header-{index}": "value" for index in range(10_000)}),
+    Case("7,000 short headers", "/healthz", lambda: b"", "GET", {f"{index:x}": "a" for index in range(7000)}),
     Case("a placement of 256 seats", "/instance", lambda: {"model_id": MODEL, "placement": placement(256)}),
     Case("a placement of 10,000 seats", "/instance", lambda: {"model_id": MODEL, "placement": placement(10_000)}),
     Case(

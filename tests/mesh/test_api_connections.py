@@ -86,6 +86,13 @@ async def test_an_answer_ends_when_its_client_leaves(tmp_path: Path, request_byt
             await backend.wait_idle()
 
 
+@pytest.mark.parametrize(("headers", "status"), [(1000, b"200"), (2000, b"431")])
+async def test_the_number_of_headers_is_limited(tmp_path: Path, headers: int, status: bytes):
+    async with running(tmp_path) as server, await trio.open_tcp_stream(*_address(server)) as client:
+        await client.send_all(_post("a: b\r\n" * headers))
+        assert (await client.receive_some()).split()[1] == status
+
+
 async def test_an_answer_over_http2_ends_when_its_client_leaves(tmp_path: Path):
     backend = FakeBackend(tmp_path, script=Script(answer="one two three", pace=trio.Event()))
     async with running(tmp_path, backend=backend) as server:

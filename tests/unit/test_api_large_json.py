@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from pydantic_core import from_json
 
 from meshinfer.api import large_json
-from meshinfer.api.large_json import parse_in_steps
-from meshinfer.api.sse import to_json, to_json_in_steps
+from meshinfer.api.large_json import parse_in_steps, to_json_in_steps
+from meshinfer.api.sse import to_json
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),

@@ -1,0 +1,44 @@
+"""Joins long texts without keeping Python's global lock. Pure.
+
+`str.join` and `+=` copy a whole text in one step: 80 ms for 30 MB on a slow machine. One emoji makes the copy four times as large.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+
+STEP_CHARACTERS = 256 * 1024
+
+_Size = ctypes.c_ssize_t
+_Address = ctypes.c_void_p  # not `py_object`: CPython only writes into a text that has one reference
+_new = ctypes.PYFUNCTYPE(_Address, _Size, ctypes.c_uint32)(("PyUnicode_New", ctypes.pythonapi))
+_copy = ctypes.PYFUNCTYPE(_Size, _Address, _Size, ctypes.py_object, _Size, _Size)(
+    ("PyUnicode_CopyCharacters", ctypes.pythonapi)
+)
+_release = ctypes.PYFUNCTYPE(None, _Address)(("Py_DecRef", ctypes.pythonapi))
+
+
+def join_in_steps(texts: Sequence[str], separator: str = "") -> str:
+    """As `separator.join(texts)`, but other threads run meanwhile."""
+    if len(texts) < 2 or sum(map(len, texts)) <= STEP_CHARACTERS:
+        return separator.join(texts)
+    parts = [part for text in texts for part in (separator, text)][1:]
+    pieces = [part[at : at + STEP_CHARACTERS] for part in parts for at in range(0, len(part), STEP_CHARACTERS)]
+    text = _new(sum(map(len, pieces)), max(map(_highest_code, pieces)))
+    try:
+        length = 0
+        for piece in pieces:
+            length += _copy(text, length, piece, 0, len(piece))
+        return ctypes.cast(text, ctypes.py_object).value
+    finally:
+        _release(text)
+
+
+def _highest_code(piece: str) -> int:
+    """That of the narrowest of CPython's four forms that can hold `piece`. Equal texts must have the same form."""
+    if piece.isascii():
+        return 0x7F
+    if len(piece.encode("latin-1", "ignore")) == len(piece):
+        return 0xFF
+    return 0xFFFF if len(piece.encode("utf-16-le", "surrogatepass")) == 2 * len(piece) else 0x10FFFF
