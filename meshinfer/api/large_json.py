@@ -20,6 +20,8 @@ from meshinfer.base.long_text import join_in_steps
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
 MAX_DEPTH = 200
+MAX_KEYS = 100_000
+"""Of one object. Python grows, copies and frees a dictionary in one step: up to 60 ms with 500,000 keys."""
 
 MAX_CONTAINERS = 60_000
 """Lists and objects: 10,000 messages with parts and calls have as many. A garbage collection of this many takes 40 ms, in
@@ -160,6 +162,8 @@ class _Parser:
                 raise self._error("expected `:`")
             self._at += 1
             values[key] = self._value(depth + 1)
+            if len(values) > MAX_KEYS:
+                raise self._error(f"more than {MAX_KEYS} keys in one object")
             if self._ends("}"):
                 return values
 

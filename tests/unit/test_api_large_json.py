@@ -69,3 +69,10 @@ def test_too_many_values_are_refused(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(large_json, "MAX_CONTAINERS", 3)
     with pytest.raises(ValueError, match="more than 3 lists and objects"):
         parse_in_steps(b"[[],{},[]]")
+
+
+def test_keys_are_limited_for_each_object(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(large_json, "MAX_KEYS", 2)
+    assert parse_in_steps(b'{"a": {"a": 1, "b": 2}, "b": 2}') == {"a": {"a": 1, "b": 2}, "b": 2}
+    with pytest.raises(ValueError, match="more than 2 keys"):
+        parse_in_steps(b'{"a": 1, "b": 2, "c": 3}')
