@@ -10,7 +10,7 @@ A captured step writes into the memory of the caches. The usual step before it m
 share their memory with others.
 
 The results have the same bits as those of usual steps. Models with other caches than plain keys and values, or with their
-own attention, always take usual steps. Both kinds exchange the same sums, so the ranks of a tensor group need not agree on one.
+own attention, always take usual steps. Captured and usual steps exchange the same sums, so each tensor rank chooses for itself.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ experts. MLX's groups have this property, too: in a ring, each element is added 
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import reduce
@@ -173,6 +174,9 @@ def _take_over_sums() -> None:
         kind.from_quantized_linear = _sharding(kind.from_quantized_linear, sharding)
     mx.distributed.all_sum, mx.distributed.all_gather = _all_sum, _all_gather
     distributed.sum_gradients = _sum_gradients
+    for name, module in list(sys.modules.items()):  # models with experts have imported it by name
+        if name.startswith("mlx_lm.models.") and "sum_gradients" in vars(module):
+            vars(module)["sum_gradients"] = _sum_gradients
     minimax.ShardedRMSNorm.__call__ = _sharded_norm
 
 

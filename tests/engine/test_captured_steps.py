@@ -9,12 +9,12 @@ import mlx.core as mx
 import numpy as np
 import pytest
 from every_model import LAYERS, SKIPPED, model_types, write_weights
-from local_pipeline import LocalPipeline, steppers
+from local_pipeline import LocalPipeline, stepper_of, steppers
 from mlx_lm.models.cache import BatchKVCache
 from rank_threads import load_rank, on_all_ranks
 from tiny_models import make_model
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
 from meshinfer.engine.loader import load_seat
@@ -126,6 +126,30 @@ def logits_of_group(directory, capturing) -> tuple[list[bytes], int]:
 
     ranks = on_all_ranks(2, work)
     return ranks[0][0], sum(count for _, count in ranks)
+
+
+@pytest.mark.parametrize("failing_run", [1, 2], ids=["while it captures", "in a replay"])
+def test_a_seat_captures_again_after_a_rank_was_lost(tmp_path, monkeypatch, failing_run):
+    write_weights(tmp_path, "llama")
+    seat = load_seat(tmp_path, 0, None, computes_float32=True, rank=0, ranks=2)
+    runs, run = [], CapturedGraph.run
+
+    def echo(data):
+        if len(runs) == failing_run:
+            runs.append("lost")
+            raise PeerLost("the other rank is lost")
+        return [memoryview(bytes(data))]
+
+    seat.group.exchange = echo
+    expected = LocalPipeline([stepper_of(seat)]).run(8)
+    monkeypatch.setattr(CapturedGraph, "run", lambda graph: runs.append("run") or run(graph))
+    stepper = stepper_of(seat)
+    with pytest.raises(PeerLost):
+        LocalPipeline([stepper]).run(8)
+    stepper.keep_sessions()
+    assert expected
+    assert LocalPipeline([stepper]).run(8) == expected
+    assert runs[-1] == "run"
 
 
 def test_a_refused_graph_makes_no_host_calls():
