@@ -19,12 +19,14 @@ import signal
 import sys
 
 from meshinfer.cli.app import app
+from meshinfer.cli.interrupts import repeat_lost_interrupts
 from meshinfer.cli.terminal import use_any_encoding
 
 
 def main() -> None:
     """The `meshinfer` command."""
     use_any_encoding()
+    repeat_lost_interrupts()
     try:
         app(prog_name="meshinfer")
     except KeyboardInterrupt:  # outside of a command, for example while the program ends
