@@ -163,7 +163,7 @@ async def test_a_download_does_not_wait_for_the_hub_to_connect(
 )
 def test_the_hub_is_asked_only_in_long_waits(part: ModelPart, rate: float, copies: int, is_urgent: bool, starts: int):
     pieces = part.index.pieces * copies  # 13 MB each
-    sender = HubSender(SOURCE, part, pieces, piece_queue.PieceQueue(()), lambda: is_urgent, count().__next__)
+    sender = HubSender([SOURCE], part, pieces, piece_queue.PieceQueue(()), lambda: is_urgent, count().__next__)
     assert sum(sender.should_start(int(rate * second)) for second in range(20)) == starts
 
 
@@ -173,7 +173,8 @@ def test_a_hub_that_is_slower_than_the_nodes_is_dropped(
 ):
     pieces = [piece for piece in part.index.pieces if piece.file == WEIGHTS]
     queue = piece_queue.PieceQueue(pieces)
-    sender = HubSender(f"{hub.url} {SOURCE}", part, pieces, queue, lambda: True, count().__next__)  # up to 64 KiB/s
+    sources = [f"{hub.url}/mirror {SOURCE}", f"{hub.url} {SOURCE}"]
+    sender = HubSender(sources, part, pieces, queue, lambda: True, count().__next__)  # up to 64 KiB/s
     assert any(sender.should_start(rate_of_nodes * second) for second in range(20))
     sender.run()
     assert len(part.held) == (len(pieces) if is_kept else 0)

@@ -45,17 +45,18 @@ def contiguous_runs(pieces: Iterable[Piece]) -> list[list[Piece]]:
 
 
 class HubPieces:
-    """A connection to `source`, which is `ADDRESS owner/name@revision`. Temporary files go to the directory `scratch`.
+    """A connection to this node's hub. `sources` are `ADDRESS owner/name@revision`; temporary files go to `scratch`.
 
     Raises:
         PeerLost: HF_HUB_OFFLINE is set, or this node uses another hub. BadInput: the proxy or the token cannot be used.
     """
 
-    def __init__(self, source: str, scratch: Path) -> None:
+    def __init__(self, sources: Iterable[str], scratch: Path) -> None:
         if constants.HF_HUB_OFFLINE:
             raise PeerLost("HF_HUB_OFFLINE is set")
-        address, _, name = source.rpartition(" ")
-        if address != endpoint():  # a company's mirror may have models whose names are secret
+        own = f"{endpoint()} "
+        name = next((source.removeprefix(own) for source in sources if source.startswith(own)), None)
+        if name is None:  # a company's mirror may have models whose names are secret
             raise PeerLost("this node uses another hub")
         self._repository, _, self._revision = name.rpartition("@")
         self._scratch = scratch

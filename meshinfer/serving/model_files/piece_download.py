@@ -85,8 +85,8 @@ class Download:
         self._threads = [
             threading.Thread(target=self._fetch_from, args=(holder,), name="pieces", daemon=True) for holder in holders
         ]
-        source = next((holder.hub_source for holder in holders if holder.hub_source), "")
-        self._hub = HubSender(source, part, pieces, self._queue, lambda: self.network_share == 1) if source else None
+        sources = [holder.hub_source for holder in holders if holder.hub_source]
+        self._hub = HubSender(sources, part, pieces, self._queue, lambda: self.network_share == 1) if sources else None
         self._hub_thread = threading.Thread(target=self._hub and self._hub.run, name="pieces from the hub", daemon=True)
 
     def start(self) -> None:

@@ -29,7 +29,7 @@ class HubSender:
     """The hub as one more sender of a download.
 
     Args:
-        source: `ADDRESS owner/name@revision`.
+        sources: where the holders pulled the model, as `ADDRESS owner/name@revision`.
         part, pieces, queue: those of the download.
         is_urgent: whether the download may use all of the network at present.
         clock: returns seconds.
@@ -37,14 +37,14 @@ class HubSender:
 
     def __init__(
         self,
-        source: str,
+        sources: Sequence[str],
         part: ModelPart,
         pieces: Sequence[Piece],
         queue: PieceQueue,
         is_urgent: Callable[[], bool],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._source, self._part, self._pieces, self._queue = source, part, pieces, queue
+        self._sources, self._part, self._pieces, self._queue = sources, part, pieces, queue
         self._is_urgent, self._clock = is_urgent, clock
         self._total_bytes = sum(piece.length for piece in pieces)
         self._measured_since = clock(), 0
@@ -72,7 +72,7 @@ class HubSender:
         try:
             self._fetch()
         except Exception as error:  # noqa: BLE001 - the download does not depend on the hub
-            self.state = f"only the other nodes send, not the hub: {error}"
+            self.state = f"not downloading from the hub: {error}"
         finally:
             self.received_bytes = self._stored_bytes
             self._queue.lost(_HUB)
@@ -86,8 +86,8 @@ class HubSender:
             return
         longest = max(sum(piece.length for piece in run) for run in runs)
         if shutil.disk_usage(self._part.root).free < self._total_bytes + longest:
-            raise PeerLost("the disk has no space for its temporary file")
-        with closing(hub_pieces.HubPieces(self._source, self._part.root)) as hub:
+            raise PeerLost("no disk space for a temporary file")
+        with closing(hub_pieces.HubPieces(self._sources, self._part.root)) as hub:
             hub.connect(runs[0][0].file)  # before it takes pieces, for which the nodes would wait
             self.is_connected, self.state = True, "the other nodes are slow, so the hub sends too"
             self._measured_since = self._clock(), 0
