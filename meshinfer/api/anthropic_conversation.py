@@ -94,7 +94,7 @@ def _user(content: list[tuple[str, Block]]) -> list[dict[str, Any]]:
 def _result(block: Block, path: str) -> str:
     parts = blocks_of(block.get("content") or "", f"{path}.content")
     text = join_in_steps([_text(part, where, in_result=True) for where, part in parts], "\n")
-    return f"Error: {text}" if block.get("is_error") else text
+    return join_in_steps(["Error: ", text]) if block.get("is_error") else text
 
 
 def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:

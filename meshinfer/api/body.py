@@ -10,7 +10,7 @@ from pydantic_core import from_json
 from starlette.requests import ClientDisconnect, Request
 
 from meshinfer.api.errors import BodyTooLarge
-from meshinfer.api.large_json import parse_in_steps
+from meshinfer.api.large_json import TooManyValues, parse_in_steps
 from meshinfer.api.validation import shown
 from meshinfer.base.errors import BadInput, DeadlineExceeded
 from meshinfer.base.units import format_bytes
@@ -46,6 +46,8 @@ async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]
         else:
             # Unlike the standard library, this limits the depth and rejects NaN and lone surrogates.
             value = from_json(data, allow_inf_nan=False)
+    except TooManyValues as error:
+        raise BadInput(f"the body has {error}", do="send a smaller request") from error
     except ValueError as error:
         raise BadInput(f"the body is not valid JSON: {error}", expected="a JSON object in UTF-8") from error
     if not isinstance(value, dict):

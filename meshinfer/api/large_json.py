@@ -41,6 +41,10 @@ _TEXT = re.compile(
 )
 
 
+class TooManyValues(ValueError):
+    """The JSON exceeds a limit. It may be valid."""
+
+
 def parse_in_steps(data: bytes | bytearray) -> Any:
     """The value in `data`.
 
@@ -101,7 +105,7 @@ class _Parser:
     def _value(self, depth: int) -> Any:
         self._values += 1
         if self._values > MAX_VALUES:
-            raise self._error(f"more than {MAX_VALUES} values")
+            raise TooManyValues(f"more than {MAX_VALUES} values")
         if depth > MAX_DEPTH:
             raise self._error("recursion limit exceeded")
         match self._next():
@@ -163,7 +167,7 @@ class _Parser:
             self._at += 1
             values[key] = self._value(depth + 1)
             if len(values) > MAX_KEYS:
-                raise self._error(f"more than {MAX_KEYS} keys in one object")
+                raise TooManyValues(f"more than {MAX_KEYS} keys in one object")
             if self._ends("}"):
                 return values
 
@@ -172,7 +176,7 @@ class _Parser:
         self._at += 1
         self._containers += 1
         if self._containers > MAX_CONTAINERS:
-            raise self._error(f"more than {MAX_CONTAINERS} lists and objects")
+            raise TooManyValues(f"more than {MAX_CONTAINERS} lists and objects")
 
     def _ends(self, bracket: str) -> bool:
         """Read a comma or `bracket`; True for the latter."""

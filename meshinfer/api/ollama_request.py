@@ -36,6 +36,7 @@ from meshinfer.api.request_fields import (
 )
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter, shown
+from meshinfer.base.long_text import join_in_steps
 
 _Model = TypeVar("_Model", bound=Tolerant)
 
@@ -189,8 +190,8 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
         earlier = [message for message in earlier if message["role"] != "system"]
     messages = (*system, *earlier, {"role": "user", "content": parsed.prompt})
     # Models without a chat template continue the text.
-    plain = f"{parsed.system}\n\n" if parsed.system else ""
-    plain += "".join(str(message["content"]) for message in messages if message["role"] != "system")
+    texts = [str(message["content"]) for message in messages if message["role"] != "system"]
+    plain = join_in_steps([parsed.system, "\n\n", *texts] if parsed.system else texts)
     return OllamaRequest(parsed, "answer", replace(common, messages=messages, plain_prompt=plain), messages)
 
 

@@ -15,7 +15,7 @@ from meshinfer.api.large_json import parse_in_steps
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.base.long_text import join_in_steps
+from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
 
 # Maximum number of stop strings. OpenAI allows 4, other servers up to 32.
@@ -170,7 +170,7 @@ def text_field(given: Mapping[str, Any], name: str, path: str) -> str:
 def parsed_arguments(text: str) -> Any:
     """The arguments of a function call, because chat templates convert them to JSON. Invalid JSON stays a string."""
     try:
-        return parse_in_steps(text.encode())
+        return parse_in_steps(encode_in_steps(text))
     except ValueError:
         return text
 

@@ -43,29 +43,30 @@ def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[
     Raises:
         BadParameter: an item is malformed, or a model here cannot read it.
     """
-    out: list[dict[str, Any]] = [{"role": "system", "content": instructions}] if instructions else []
-    answer: dict[str, Any] | None = None
-    """The assistant's message that the next item may belong to."""
+    turns: list[list[dict[str, Any]]] = [[{"role": "system", "content": instructions}]] if instructions else []
     for index, item in enumerate(items):
-        path = f"input.{index}"
-        message = _message(item, path)
-        if message["role"] != "assistant":
-            answer = None
-            out.append(message)
-        elif answer is None or (("tool_calls" in answer or answer["content"]) and "tool_calls" not in message):
-            answer = message
-            out.append(message)
+        message = _message(item, f"input.{index}")
+        if turns and _continues(turns[-1][-1], message):
+            turns[-1].append(message)
         else:
-            _join(answer, message)
-    return tuple(out)
+            turns.append([message])
+    return tuple(map(_joined, turns))
 
 
-def _join(answer: dict[str, Any], message: dict[str, Any]) -> None:
-    answer["content"] += message["content"]
-    if "reasoning_content" in message:
-        answer["reasoning_content"] = answer.get("reasoning_content", "") + message["reasoning_content"]
-    if "tool_calls" in message:
-        answer["tool_calls"] = [*answer.get("tool_calls", ()), *message["tool_calls"]]
+def _continues(last: Item, message: Item) -> bool:
+    """Whether both belong to one answer, which has reasoning, then text, then calls."""
+    only_calls_follow = "tool_calls" in last or last["content"]
+    return last["role"] == message["role"] == "assistant" and ("tool_calls" in message or not only_calls_follow)
+
+
+def _joined(messages: Sequence[Item]) -> dict[str, Any]:
+    turn = dict(messages[0])
+    for name in ("content", "reasoning_content"):
+        if texts := [message[name] for message in messages if name in message]:
+            turn[name] = join_in_steps(texts)
+    if calls := [call for message in messages for call in message.get("tool_calls", ())]:
+        turn["tool_calls"] = calls
+    return turn
 
 
 def _message(item: Item, path: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Joins long texts without keeping Python's global lock. Pure.
+"""Joins and encodes long texts without keeping Python's global lock. Pure.
 
 `str.join` and `+=` copy a whole text in one step: 80 ms for 30 MB on a slow machine. One emoji makes the copy four times as large.
 """
@@ -33,6 +33,14 @@ def join_in_steps(texts: Sequence[str], separator: str = "") -> str:
         return ctypes.cast(text, ctypes.py_object).value
     finally:
         _release(text)
+
+
+def encode_in_steps(text: str) -> bytearray:
+    """As `text.encode()`, but other threads run meanwhile."""
+    data = bytearray()
+    for at in range(0, len(text), STEP_CHARACTERS):
+        data += text[at : at + STEP_CHARACTERS].encode()
+    return data
 
 
 def _highest_code(piece: str) -> int:

@@ -236,6 +236,7 @@ def placement(seats: int) -> dict[str, Any]:
 
 
 _CHAT = "/v1/chat/completions"
+_REASONING = {"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": WORDS * 100}]}
 _LARGEST = 2**31 - 1
 SINGLE = (
     Case("logit_bias with 1,024 tokens", _CHAT, lambda: chat_with(logit_bias={str(i): 1 for i in range(1024)})),
@@ -275,6 +276,12 @@ SINGLE = (
         Case(f"{path}: 30 MB in two parts", path, lambda: {"model": MODEL, "max_tokens": 1, "messages": in_parts()})
         for path in (_CHAT, "/v1/messages")
     ),
+    Case(
+        "30 MB after a system text",
+        "/api/generate",
+        lambda: {"model": MODEL, "system": "😀", "prompt": WORDS * 570_000},
+    ),
+    Case("5,000 items of reasoning", "/v1/responses", lambda: {"model": MODEL, "input": [_REASONING] * 5000}),
     Case("a path of 60,000 slashes", "/" * 60_000, lambda: b"", "GET"),
     Case("a measured prompt of 4 million tokens", "/bench/completions", lambda: _bench(2**22)),
     Case("embeddings of 16 MB", "/v1/embeddings", lambda: {"model": MODEL, "input": [WORDS] * 290_000}),
