@@ -123,8 +123,7 @@ def activation_bytes(
     With the CPU kernels it is the larger one of
     - the arrays of an MLP (`ModelCard.prefill_elements_per_token`),
     - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`).
-    The whole need is then within 5 % of a runner's peak for one session, measured with Llama layers of width 576 and 4096 and
-    contexts up to 2048, and up to 12 % above it for four.
+    docs/performance.md compares the whole need with the peaks of runners.
 
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
     - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
