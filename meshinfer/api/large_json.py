@@ -15,7 +15,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from meshinfer.api.sse import to_json
-from meshinfer.base.long_text import join_in_steps
+from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps
 
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
@@ -71,11 +71,16 @@ def _append(out: bytearray, value: Any) -> None:
             out += (b"," if index else b"{") + to_json(key) + b":"
             _append(out, item)
         out += b"}"
-    elif isinstance(value, list) and value:
+    elif isinstance(value, list | tuple) and value:
         for index, item in enumerate(value):
             out += b"," if index else b"["
             _append(out, item)
         out += b"]"
+    elif isinstance(value, str) and len(value) > STEP_CHARACTERS:
+        out += b'"'
+        for at in range(0, len(value), STEP_CHARACTERS):
+            out += to_json(value[at : at + STEP_CHARACTERS])[1:-1]
+        out += b'"'
     else:
         out += to_json(value)
 

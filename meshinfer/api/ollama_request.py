@@ -18,6 +18,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai_tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
@@ -201,7 +202,7 @@ class ContextWriter:
     def __init__(self, conversation: Sequence[Mapping[str, Any]]) -> None:
         """Compresses everything but the answer. Call this in a thread: a long conversation takes a tenth of a second."""
         self._compressor = zlib.compressobj()
-        self._data = self._compressor.compress(to_json(conversation).removesuffix(b"]"))
+        self._data = self._compressor.compress(memoryview(to_json_in_steps(conversation))[:-1])  # without "]"
 
     def with_answer(self, text: str) -> list[int]:
         answer = to_json({"role": "assistant", "content": text})

@@ -115,7 +115,7 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
         parsed = ResponsesBody.model_validate(given)
     except ValidationError as error:
         raise bad_parameter(error) from None
-    if (size := len(to_json(parsed.metadata or {}))) > MAX_METADATA_BYTES:
+    if (size := len(to_json_in_steps(parsed.metadata or {}))) > MAX_METADATA_BYTES:
         raise BadParameter("metadata", f"'metadata' has {size} bytes", expected=f"at most {MAX_METADATA_BYTES}")
     if parsed.input is None and parsed.previous_response_id is None:
         raise BadParameter("input", "'input' is missing", do="add it")
@@ -154,7 +154,7 @@ class ResponsesApi:
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
             answer_format=answer_format_of(parsed.text.format, "text.format"),
         )
-        size_bytes = len(to_json(new)) + (previous.size_bytes if previous else 0)
+        size_bytes = len(to_json_in_steps(new)) + (previous.size_bytes if previous else 0)
 
         def keep(response: Mapping[str, Any]) -> None:
             if parsed.store:

@@ -30,7 +30,8 @@ def test_every_value_is_read(value: Any, ascii_only: bool, indent: int | None):
 
 
 @pytest.mark.parametrize("text", ['"\\' * 500_000, "😀 и\n" * 300_000, "x" * 3_000_000, "x" + "€😀" * 200_000], ids=len)
-def test_long_texts_are_read_in_pieces(text: str):
+def test_long_texts_are_read_and_written_in_pieces(text: str):
+    assert to_json_in_steps((text,)) == to_json([text])
     for ascii_only in (True, False):
         assert parse_in_steps(json.dumps({"a": [text]}, ensure_ascii=ascii_only).encode()) == {"a": [text]}
 
