@@ -122,7 +122,7 @@ def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
 
 
 def _given(block: Block, path: str, *names: str) -> list[str]:
-    """Those of these optional texts that the block has."""
+    """The block's text fields with these names, without missing and empty ones."""
     return [text_field(block, name, path) for name in names if block.get(name)]
 
 

@@ -59,7 +59,7 @@ then, is only noticed when the response is written."""
 HANDLING_SECONDS = 0.5
 """Time to handle what a client sent before it left. Some close their side of the connection right after a request."""
 MAX_HEADERS = 1024
-"""Of an HTTP/1.1 request. They are parsed in one step, which takes a slow machine 10 ms. Other servers allow about 100."""
+"""Limit for an HTTP/1.1 request. This many pause the event loop of a slow machine for 20 ms. Other servers allow about 100."""
 _PIECE_BYTES = 16 * 1024
 _CONNECTION_DROP_TIME = 0x80  # macOS's name for it, from <netinet/tcp.h>; Python has none
 

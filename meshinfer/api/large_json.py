@@ -15,13 +15,13 @@ from typing import Any
 from pydantic_core import from_json
 
 from meshinfer.api.sse import to_json
-from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps
+from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps, pieces_of
 
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
 MAX_DEPTH = 200
 MAX_KEYS = 100_000
-"""Of one object. Python grows, copies and frees a dictionary in one step: up to 60 ms with 500,000 keys."""
+"""Limit for one object. Python grows, copies and frees a dictionary in one step: up to 60 ms with 500,000 keys."""
 
 MAX_CONTAINERS = 60_000
 """Lists and objects: 10,000 messages with parts and calls have as many. A garbage collection of this many takes 40 ms, in
@@ -78,8 +78,8 @@ def _append(out: bytearray, value: Any) -> None:
         out += b"]"
     elif isinstance(value, str) and len(value) > STEP_CHARACTERS:
         out += b'"'
-        for at in range(0, len(value), STEP_CHARACTERS):
-            out += to_json(value[at : at + STEP_CHARACTERS])[1:-1]
+        for piece in pieces_of(value):
+            out += to_json(piece)[1:-1]
         out += b'"'
     else:
         out += to_json(value)

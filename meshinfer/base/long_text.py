@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 STEP_CHARACTERS = 256 * 1024
+"""Encoding this many characters blocks other threads for 1 ms."""
 
 _Size = ctypes.c_ssize_t
 _Address = ctypes.c_void_p  # not `py_object`: CPython only writes into a text that has one reference
@@ -19,12 +20,16 @@ _copy = ctypes.PYFUNCTYPE(_Size, _Address, _Size, ctypes.py_object, _Size, _Size
 _release = ctypes.PYFUNCTYPE(None, _Address)(("Py_DecRef", ctypes.pythonapi))
 
 
+def pieces_of(text: str) -> Iterator[str]:
+    return (text[at : at + STEP_CHARACTERS] for at in range(0, len(text), STEP_CHARACTERS))
+
+
 def join_in_steps(texts: Sequence[str], separator: str = "") -> str:
     """As `separator.join(texts)`, but other threads run meanwhile."""
     if len(texts) < 2 or sum(map(len, texts)) <= STEP_CHARACTERS:
         return separator.join(texts)
     parts = [part for text in texts for part in (separator, text)][1:]
-    pieces = [part[at : at + STEP_CHARACTERS] for part in parts for at in range(0, len(part), STEP_CHARACTERS)]
+    pieces = [piece for part in parts for piece in pieces_of(part)]
     text = _new(sum(map(len, pieces)), max(map(_highest_code, pieces)))
     try:
         length = 0
@@ -38,13 +43,13 @@ def join_in_steps(texts: Sequence[str], separator: str = "") -> str:
 def encode_in_steps(text: str) -> bytearray:
     """As `text.encode()`, but other threads run meanwhile."""
     data = bytearray()
-    for at in range(0, len(text), STEP_CHARACTERS):
-        data += text[at : at + STEP_CHARACTERS].encode()
+    for piece in pieces_of(text):
+        data += piece.encode()
     return data
 
 
 def _highest_code(piece: str) -> int:
-    """That of the narrowest of CPython's four forms that can hold `piece`. Equal texts must have the same form."""
+    """The `maxchar` for `PyUnicode_New`. It must be minimal: CPython treats strings of different widths as unequal."""
     if piece.isascii():
         return 0x7F
     if len(piece.encode("latin-1", "ignore")) == len(piece):

@@ -15,7 +15,7 @@ class Finalized:
 @app.command()
 def wait():
     Finalized()
-    time.sleep(60)
+    time.sleep(60)  # the repeated Ctrl-C ends this; without it the exit code is 0
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 meshinfer.cli.main()

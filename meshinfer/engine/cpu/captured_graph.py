@@ -26,11 +26,11 @@ class _HostCall(NamedTuple):
     function: Callable[[mx.array], mx.array]
     argument: mx.array
     result: Any
-    """NumPy's view of the array from which the graph goes on."""
+    """NumPy's view of the array that receives the result."""
 
 
 _host_calls: ContextVar[list[_HostCall] | None] = ContextVar("host_calls", default=None)
-"""Those of the graph that this thread is building."""
+"""The host calls of the graph that this thread is building."""
 
 
 def host_call(function: Callable[[mx.array], mx.array], argument: mx.array, shape: Sequence[int]) -> mx.array:
@@ -65,6 +65,7 @@ class CapturedGraph:
             self.outputs = tuple(build())
             """Each run overwrites them."""
             library.meshinfer_capture_next_eval()
+            # This only collects tasks. Arguments come first, so that `run` can stop after each one for its call.
             mx.eval([call.argument for call in self._calls], self.outputs)
         finally:
             _host_calls.reset(building)

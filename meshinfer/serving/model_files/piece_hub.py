@@ -88,7 +88,7 @@ class HubSender:
         if shutil.disk_usage(self._part.root).free < self._total_bytes + longest:
             raise PeerLost("no disk space for a temporary file")
         with closing(hub_pieces.HubPieces(self._sources, self._part.root)) as hub:
-            hub.connect(runs[0][0].file)  # before it takes pieces, for which the nodes would wait
+            hub.connect(runs[0][0].file)  # first, because nodes cannot send pieces that the hub has reserved
             self.is_connected, self.state = True, "the other nodes are slow, so the hub sends too"
             self._measured_since = self._clock(), 0
             for run in runs:
@@ -105,7 +105,7 @@ class HubSender:
         self._queue.came(piece)
         self._stored_bytes += piece.length
         since, before = self._measured_since
-        self._measured_since = since + self._clock() - began, before  # the disk's time is not the hub's
+        self._measured_since = since + self._clock() - began, before  # the hub's rate excludes disk writes
 
     def _count(self, length: int) -> None:
         self.received_bytes += length

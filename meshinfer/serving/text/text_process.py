@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.long_text import STEP_CHARACTERS, pieces_of
 from meshinfer.models.engine_process import engine_options
 from meshinfer.serving.text.files import tokenizer_time
 from meshinfer.serving.text.side import TextSide
@@ -29,9 +30,6 @@ log = logging.getLogger(__name__)
 
 _CONNECTIONS = 8
 """Prompts of one model that are tokenised at the same time; others wait. Long ones take up to a second."""
-
-_PIECE_CHARS = 256 * 1024
-"""Longer texts are sent in pieces, because each is encoded without a pause for other threads: 1 ms for this many characters."""
 
 
 class _Ended(MeshinferError):
@@ -53,9 +51,9 @@ class _Pickler(pickle.Pickler):
         """Keep no table of what was written. It stops all threads whenever it grows, for 0.1 s with a million texts."""
 
     def persistent_id(self, obj: Any) -> tuple[str, ...] | None:
-        if not isinstance(obj, str) or len(obj) <= _PIECE_CHARS:
+        if not isinstance(obj, str) or len(obj) <= STEP_CHARACTERS:
             return None
-        return tuple(obj[start : start + _PIECE_CHARS] for start in range(0, len(obj), _PIECE_CHARS))
+        return tuple(pieces_of(obj))
 
 
 class PromptProcess:
