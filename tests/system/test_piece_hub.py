@@ -24,7 +24,7 @@ from meshinfer.models.sources import hub_pieces
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files import piece_queue
 from meshinfer.serving.model_files.piece_download import Download
-from meshinfer.serving.model_files.piece_hub import HubSender
+from meshinfer.serving.model_files.piece_hub import BACK_OFF_SECONDS, HubSender
 from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 
 WEIGHTS = "model.safetensors"
@@ -181,3 +181,45 @@ def test_a_hub_that_is_slower_than_the_nodes_is_dropped(
     assert sender.received_bytes == sum(piece.length for piece in pieces if is_kept)
     assert ("slower" in sender.state) != is_kept
     assert queue.take_all(NodeId("anna"), pieces) != is_kept
+
+
+@pytest.mark.parametrize(("fault", "is_tried_again"), [("refusal", True), ("other bytes", False)])
+def test_a_hub_that_failed_is_tried_again_later_unless_it_sent_wrong_bytes(
+    hub: HubServer, files: Path, part: ModelPart, fault: str, is_tried_again: bool
+):
+    pieces, now = [piece for piece in part.index.pieces if piece.file == WEIGHTS], 0
+    queue = piece_queue.PieceQueue(pieces)
+    sender = HubSender([f"{hub.url} {SOURCE}"], part, pieces, queue, lambda: True, lambda: now)
+
+    def starts_within(seconds: float) -> bool:
+        """The nodes send a byte per second."""
+        nonlocal now
+        for _ in range(int(seconds)):
+            now += 1
+            if sender.should_start(now):
+                return True
+        return False
+
+    right = (files / WEIGHTS).read_bytes()
+    hub.files = [Reply(403)] if fault == "refusal" else []
+    hub.repositories[TINY][WEIGHTS] = right[::-1]
+    assert starts_within(20)
+    sender.run()
+    assert not part.held
+    hub.files, hub.repositories[TINY][WEIGHTS] = [], right
+    assert not starts_within(BACK_OFF_SECONDS)
+    assert starts_within(BACK_OFF_SECONDS) == is_tried_again
+    if is_tried_again:
+        sender.run()
+        assert len(part.held) == len(pieces)
+        assert sender.received_bytes == sum(piece.length for piece in pieces)
+
+
+def test_stored_pieces_need_no_further_disk_space(hub: HubServer, part: ModelPart, monkeypatch: pytest.MonkeyPatch):
+    pieces = [piece for piece in part.index.pieces if piece.file == WEIGHTS]
+    *stored, missing = hub_pieces.contiguous_runs(pieces)
+    part.count_as_held(piece.number for run in stored for piece in run)
+    usage = shutil.disk_usage(part.root)._replace(free=sum(piece.length for piece in pieces))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    HubSender([f"{hub.url} {SOURCE}"], part, pieces, piece_queue.PieceQueue(missing), lambda: True).run()
+    assert len(part.held) == len(pieces)

@@ -87,7 +87,8 @@ class Download:
         ]
         sources = [holder.hub_source for holder in holders if holder.hub_source]
         self._hub = HubSender(sources, part, pieces, self._queue, lambda: self.network_share == 1) if sources else None
-        self._hub_thread = threading.Thread(target=self._hub and self._hub.run, name="pieces from the hub", daemon=True)
+        self._hub_threads: list[threading.Thread] = []
+        """One for each try."""
 
     def start(self) -> None:
         for thread in self._threads:
@@ -95,9 +96,10 @@ class Download:
 
     def wait(self, seconds: float) -> bool:
         """Wait for the end of the download, for at most `seconds`. Returns whether it has ended."""
-        if self._hub and self._hub.should_start(self.received_bytes):
-            self._hub_thread.start()
-        threads = [*self._threads, self._hub_thread] if self._hub and self._hub.is_connected else self._threads
+        if self._hub and self._hub.should_start(self._bytes_from_nodes):
+            self._hub_threads.append(threading.Thread(target=self._hub.run, name="pieces from the hub", daemon=True))
+            self._hub_threads[-1].start()
+        threads = [*self._threads, *self._hub_threads] if self._hub and self._hub.is_connected else self._threads
         deadline = time.monotonic() + seconds
         for thread in threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -118,7 +120,11 @@ class Download:
 
     @property
     def received_bytes(self) -> int:
-        return sum(sender.received_bytes for sender in (*self._channels, self._hub) if sender is not None)
+        return self._bytes_from_nodes + (self._hub.received_bytes if self._hub else 0)
+
+    @property
+    def _bytes_from_nodes(self) -> int:
+        return sum(channel.received_bytes for channel in self._channels)
 
     def outcome(self) -> DownloadOutcome:
         """The result, once it has ended.

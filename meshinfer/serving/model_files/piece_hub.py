@@ -1,10 +1,12 @@
 """Adds the hub to a download of pieces, for as long as it is quicker than the other nodes.
 
-The nodes send pieces from the first layer on, and the hub from the last one. After any failure of the hub, the nodes send the rest.
+The nodes send pieces from the first layer on, and the hub from the last one. If the hub is slower or fails, the nodes take over
+its pieces, and it is tried again after a back-off. A hub that has sent wrong bytes is not asked again.
 """
 
 from __future__ import annotations
 
+import math
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -22,6 +24,8 @@ LONG_SECONDS = 30.0
 """The hub is not asked if the nodes finish sooner."""
 FAST_BYTES_PER_SECOND = 50e6
 """Nor if they send at this rate: one connection to the hub is rarely quicker."""
+BACK_OFF_SECONDS = 60.0
+"""After the first try; it doubles with each further one. A try that fails wastes what the hub sends in MEASURE_SECONDS."""
 _HUB = NodeId("hub")
 
 
@@ -49,22 +53,26 @@ class HubSender:
         self._total_bytes = sum(piece.length for piece in pieces)
         self._measured_since = clock(), 0
         self._rate_to_beat = 0.0
+        self._not_before, self._back_off = 0.0, BACK_OFF_SECONDS
+        """No try starts before this time, which is infinite while one runs."""
         self.received_bytes = self._stored_bytes = 0
         self.is_connected = False
         self.state = ""
         """One sentence for the agent's log."""
 
     def should_start(self, bytes_from_nodes: int) -> bool:
-        """Whether the nodes are so slow that the hub is worth a try. Called regularly; true at most once."""
-        if self._rate_to_beat:
+        """Whether the nodes are so slow that the hub is worth a try. Called regularly; if true, the caller calls `run`."""
+        if self._not_before == math.inf:
             return False
-        if not self._is_urgent() or not bytes_from_nodes:  # neither pauses nor dialling count as slowness
-            self._measured_since = self._clock(), bytes_from_nodes
+        now = self._clock()
+        if now < self._not_before or not self._is_urgent() or not bytes_from_nodes:
+            self._measured_since = now, bytes_from_nodes  # neither pauses nor dialling count as slowness
             return False
-        rate = self._rate(bytes_from_nodes)
-        if not rate or rate >= FAST_BYTES_PER_SECOND or self._total_bytes - bytes_from_nodes < rate * LONG_SECONDS:
+        rate = self._rate(bytes_from_nodes, now)
+        left = self._total_bytes - bytes_from_nodes - self._stored_bytes
+        if not rate or rate >= FAST_BYTES_PER_SECOND or left < rate * LONG_SECONDS:
             return False
-        self._rate_to_beat = rate
+        self._rate_to_beat, self._not_before = rate, math.inf
         return True
 
     def run(self) -> None:
@@ -73,9 +81,12 @@ class HubSender:
             self._fetch()
         except Exception as error:  # noqa: BLE001 - the download does not depend on the hub
             self.state = f"not downloading from the hub: {error}"
-        finally:
-            self.received_bytes = self._stored_bytes
-            self._queue.lost(_HUB)
+            back_off = math.inf if isinstance(error, CorruptModel) else self._back_off
+        else:
+            back_off = math.inf
+        self.received_bytes, self.is_connected = self._stored_bytes, False
+        self._queue.lost(_HUB)
+        self._not_before, self._back_off = self._clock() + back_off, 2 * back_off
 
     def _fetch(self) -> None:
         from meshinfer.models.sources import hub_pieces  # noqa: PLC0415 - the hub's library takes 0.6 s to import
@@ -85,12 +96,14 @@ class HubSender:
         if not runs:
             return
         longest = max(sum(piece.length for piece in run) for run in runs)
-        if shutil.disk_usage(self._part.root).free < self._total_bytes + longest:
+        held = self._part.held
+        missing_bytes = sum(piece.length for piece in self._pieces if piece.number not in held)
+        if shutil.disk_usage(self._part.root).free < missing_bytes + longest:
             raise PeerLost("no disk space for a temporary file")
         with closing(hub_pieces.HubPieces(self._sources, self._part.root)) as hub:
             hub.connect(runs[0][0].file)  # first, because nodes cannot send pieces that the hub has reserved
             self.is_connected, self.state = True, "the other nodes are slow, so the hub sends too"
-            self._measured_since = self._clock(), 0
+            self._measured_since = self._clock(), self.received_bytes
             for run in runs:
                 if self._queue.take_all(_HUB, run):
                     for piece, data in hub.read(run, self._count):
@@ -100,7 +113,7 @@ class HubSender:
 
     def _store(self, piece: Piece, data: memoryview) -> None:
         began = self._clock()
-        if piece.is_damaged(data) or not self._part.write(piece, [data]):
+        if not self._part.write(piece, [data]):
             raise CorruptModel(f"its {piece.file} differs from that of the nodes")
         self._queue.came(piece)
         self._stored_bytes += piece.length
@@ -111,12 +124,12 @@ class HubSender:
         self.received_bytes += length
         if self._queue.has_ended or not self._is_urgent():
             raise PeerLost("nothing waits for the pieces any more")
-        if (rate := self._rate(self.received_bytes)) is not None and rate < self._rate_to_beat:
+        if (rate := self._rate(self.received_bytes, self._clock())) is not None and rate < self._rate_to_beat:
             raise PeerLost("it is slower than the other nodes")
 
-    def _rate(self, received_bytes: int) -> float | None:
+    def _rate(self, received_bytes: int, now: float) -> float | None:
         """Bytes per second since the last result; None if that was less than MEASURE_SECONDS ago."""
-        (since, before), now = self._measured_since, self._clock()
+        since, before = self._measured_since
         if now - since < MEASURE_SECONDS:
             return None
         self._measured_since = now, received_bytes
