@@ -1,4 +1,4 @@
-"""Random meshes and models for tests of the planner, small enough for brute force."""
+"""Meshes and models for tests of the planner. The random ones are small enough for brute force."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.pipelines import hop_nanoseconds
 from meshinfer.planning.planner import predict_placement
-from meshinfer.planning.workload import Workload
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.graph import Topology
@@ -22,6 +22,10 @@ from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import NodeSpeed
 
+ANYTHING = Constraints()
+SMALL = Workload(context_tokens=256, concurrency=1)
+LARGE = model_card([40 * MIB] * 20, tensor_degrees=(2, 4), activation_elements_per_token=2048, weight_kind="q4g64")
+STEADY = KindSpeed("q4g64", NodeSpeed(10e9, 1e12, 1e-4))
 NAMES = ("ada", "bea", "cam", "dot", "eve", "fay", "gus", "hal")
 RATES = st.sampled_from([0, 1_000_000, 20_000_000, 10**9]).map(float) | st.integers(1, 10**12).map(float)
 SPEEDS = st.builds(
@@ -163,3 +167,14 @@ def fits(placement: Placement, topology: Topology, card: ModelCard) -> bool:
         seat_memory(card, placement, index, topology.by_id[seat.node_id], PREFILL_CHUNK_TOKENS).shortfall_bytes
         for index, seat in enumerate(placement.seats)
     )
+
+
+def mesh(*cards, rtt_seconds=0.001, links=()):
+    named = {(link.source, link.target) for link in links}
+    rest = [
+        Link(a.node_id, b.node_id, rtt_seconds, bandwidth_bytes_per_second=1e9)
+        for a in cards
+        for b in cards
+        if a is not b and (a.node_id, b.node_id) not in named
+    ]
+    return Topology.of(cards, [*links, *rest])
