@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "vectors.h"
-#if defined(__AVX512VNNI__) || defined(__AVXVNNI__)
+#if defined(__AVX512F__) || defined(__AVXVNNI__)
 #include <immintrin.h>
 #endif
 
@@ -331,25 +331,6 @@ inline void read_blocks(Blocks blocks, const char* at, int columns, float* to) {
   });
 }
 
-// words[i][j] becomes words[j][i].
-inline void transpose(LaneWords (&words)[L]) {
-  const auto exchange = [&](int distance, LaneInts low, LaneInts high) {
-    for (int i = 0; i < L; ++i)
-      if (!(i & distance)) {
-        const LaneWords a = words[i], b = words[i + distance];
-        words[i] = __builtin_shuffle(a, b, low), words[i + distance] = __builtin_shuffle(a, b, high);
-      }
-  };
-#if defined(__AVX2__)
-  exchange(1, LaneInts{0, 8, 2, 10, 4, 12, 6, 14}, LaneInts{1, 9, 3, 11, 5, 13, 7, 15});
-  exchange(2, LaneInts{0, 1, 8, 9, 4, 5, 12, 13}, LaneInts{2, 3, 10, 11, 6, 7, 14, 15});
-  exchange(4, LaneInts{0, 1, 2, 3, 8, 9, 10, 11}, LaneInts{4, 5, 6, 7, 12, 13, 14, 15});
-#else
-  exchange(1, LaneInts{0, 4, 2, 6}, LaneInts{1, 5, 3, 7});
-  exchange(2, LaneInts{0, 1, 4, 5}, LaneInts{2, 3, 6, 7});
-#endif
-}
-
 // ---- few inputs --------------------------------------------------------------------------------------------------
 
 using Pairs = VectorOf<int16_t, 2 * L>::type;
@@ -376,12 +357,17 @@ inline LaneInts add_pairs(LaneInts sum, Pairs a, Pairs b) {
   return sum + add_pairs(a, b);
 #endif
 }
+
+// A whole register, which only with AVX-512 is more than `Pairs`.
+using WidePairs = VectorOf<int16_t, 2 * W>::type;
+#if defined(__AVX512F__)
+inline Ints add_pairs(WidePairs a, WidePairs b) { return (Ints)_mm512_madd_epi16((__m512i)a, (__m512i)b); }
+inline Ints add_pairs(Ints sum, WidePairs a, WidePairs b) {
 #if defined(__AVX512VNNI__)
-using Pairs512 = VectorOf<int16_t, 32>::type;
-using Ints512 = VectorOf<int32_t, 16>::type;
-inline Ints512 add_pairs(Pairs512 a, Pairs512 b) { return (Ints512)_mm512_madd_epi16((__m512i)a, (__m512i)b); }
-inline Ints512 add_pairs(Ints512 sum, Pairs512 a, Pairs512 b) {
-  return (Ints512)_mm512_dpwssd_epi32((__m512i)sum, (__m512i)a, (__m512i)b);
+  return (Ints)_mm512_dpwssd_epi32((__m512i)sum, (__m512i)a, (__m512i)b);
+#else
+  return sum + add_pairs(a, b);
+#endif
 }
 #endif
 

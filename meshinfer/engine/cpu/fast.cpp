@@ -9,6 +9,14 @@ using namespace kernels;
 
 namespace {
 
+// Calls work(from, to) for ranges of the rows of `x`: on several threads for a prompt, and on this one for a decode step.
+template <class Work>
+void in_parts(const Rows& x, const Work& work) {
+  const int rows = std::max(1, 32'768 / x.length);  // some 10 microseconds of work
+  if (x.count <= rows) return work(0, x.count);
+  Threads::shared().run((x.count + rows - 1) / rows, [&](int part) { work(part * rows, std::min(x.count, (part + 1) * rows)); });
+}
+
 // Attention of all heads and sequences. `in`: queries, keys, values, then those that exist of: a mask, the index of the
 // last key, sinks.
 std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out, float scale, bool causal, bool masked,
@@ -95,11 +103,14 @@ array rms_norm(const array& x, const std::optional<array>& weight, float epsilon
     std::optional<Rows> weight;
     if (in.size() > 1) weight.emplace(in[1]);
     return [=, x = Rows(in[0]), result = Result(out)] {
-      std::vector<float> wide, space(x.length), weight_space(x.length);
+      std::vector<float> wide, weight_space(x.length);
       float* const to = result.begin(wide);
       const float* const w = weight ? weight->read(0, weight_space.data()) : nullptr;
-      for (int i = 0; i < x.count; ++i)
-        kernels::rms_norm(x.read(i, space.data()), w, epsilon, to + (int64_t)i * x.length, x.length);
+      in_parts(x, [&](int first, int end) {
+        std::vector<float> space(x.length);
+        for (int i = first; i < end; ++i)
+          kernels::rms_norm(x.read(i, space.data()), w, epsilon, to + (int64_t)i * x.length, x.length);
+      });
       result.end(to);
     };
   });
@@ -125,13 +136,16 @@ array rope(const array& x, int dims, bool traditional, std::optional<float> base
     const bool has_own_offsets = in[1].size() > 1;
     const float* const frequencies = in.size() > 2 ? in[2].data<float>() : nullptr;
     return [=, x = Rows(in[0]), result = Result(out)] {
-      std::vector<float> wide, space(x.length);
+      std::vector<float> wide;
       float* const to = result.begin(wide);
       Rotations rotations(half, base.value_or(1), scale, frequencies);
-      for (int i = 0; i < x.count; ++i) {
-        const int position = i % positions + offset[has_own_offsets ? i / per_sequence : 0];
-        rotate(x.read(i, space.data()), rotations.at(position), half, traditional, to + (int64_t)i * x.length, x.length);
-      }
+      in_parts(x, [&](int first, int end) {
+        std::vector<float> space(x.length);
+        for (int i = first; i < end; ++i) {
+          const int position = i % positions + offset[has_own_offsets ? i / per_sequence : 0];
+          rotate(x.read(i, space.data()), rotations.at(position), half, traditional, to + (int64_t)i * x.length, x.length);
+        }
+      });
       result.end(to);
     };
   });

@@ -3,18 +3,19 @@
 // Inputs are rounded to 16 bits, as in decode steps, because SSE, AVX2 and VNNI multiply twice as many integers of that size as
 // float32 at once. A panel has the weights of some rows as pairs of integers. For each scale, a sum of products becomes float32.
 #pragma once
+#include "threads.h"
 #include "weights.h"
 
 namespace kernels {
 
 class IntegerPanels {
  public:
-  static constexpr int ROWS = 2 * L;
+  static constexpr int ROWS = 2 * W;
 
   static bool are_faster(const Weights& w) {
-#if defined(__AVX512VNNI__) || (defined(__x86_64__) && !defined(__AVX512F__))
+#if defined(__x86_64__)
     return w.blocks != Blocks::none || w.bits == 4 || w.bits == 8;
-#else  // NEON multiplies as many float32 at once, and so do processors with two units for AVX-512 but without VNNI
+#else  // NEON multiplies as many float32 at once
     return false;
 #endif
   }
@@ -22,61 +23,54 @@ class IntegerPanels {
   // Columns [from, to) of `count` rows of inputs, for matrices of the same kind as `w`.
   void prepare(const Weights& w, const float* const* x, int count, int from, int to) {
     count_ = count, from_ = from, to_ = to;
-    tiles_.resize((size_t)((count + INPUTS - 1) / INPUTS) * ((to - from + DEPTH - 1) / DEPTH));
+    const int tiles = (count + INPUTS - 1) / INPUTS;  // for DEPTH columns
+    tiles_.resize((size_t)tiles * ((to - from + DEPTH - 1) / DEPTH));
     const auto round = w.bits == 4 ? w.group < 64 ? Tile::round<8, 32> : Tile::round<8, 64>
                                    : w.group < 64 ? Tile::round<4, 32> : Tile::round<4, 64>;
-    Tile* tile = tiles_.data();
-    for (int k = from; k < to; k += DEPTH)
-      for (int m = 0; m < count; m += INPUTS, ++tile)
-        for (int i = 0; i < std::min(INPUTS, count - m); ++i) round(*tile, i, x[m + i] + k, std::min(to - k, DEPTH));
+    Threads::shared().run(tiles, [&](int t) {
+      for (int i = 0; i < std::min(INPUTS, count - t * INPUTS); ++i)
+        for (int k = from; k < to; k += DEPTH)
+          round(tiles_[(size_t)(k - from) / DEPTH * tiles + t], i, x[t * INPUTS + i] + k, std::min(to - k, DEPTH));
+    });
   }
 
   // out[m * stride + r] for up to ROWS rows of weights from `row` on. The columns before `from` are in it already.
   void multiply(const Weights& w, int row, float* out, int64_t stride) const {
     static thread_local Panel panel;
-    const int rows = std::min(ROWS, w.rows - row);
+    // Not `out` itself: its rows are far apart, so they would evict each other from the caches.
+    static thread_local std::vector<Totals> totals;
+    totals.assign((count_ + INPUTS - 1) / INPUTS, Totals{});
     const Kind kind = kind_of(w);
     const Tile* tile = tiles_.data();
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);
+      const bool is_last = from + depth == to_;
       kind.unpack(w, row, from, depth, panel);
       fetch_after(w, row, from);
       for (int m = 0; m < count_; m += INPUTS, ++tile) {
         const int count = std::min(INPUTS, count_ - m);
-        for (int i = 0; i < count; ++i) __builtin_prefetch(out + (m + i) * stride, 1);
-        Sums total[INPUTS][REGISTERS] = {};
-        kind.products[(count - 1) / (INPUTS / 3)](*tile, panel, depth, total);
-        for (int i = 0; i < count; ++i) {
-          float* const to = out + (m + i) * stride;
-          if (rows == ROWS) {
-            for (int part = 0; part < REGISTERS; ++part) {
-              const Sums sum = from ? load<Sums>(to + part * S) + total[i][part] : total[i][part];
-              std::memcpy(to + part * S, &sum, sizeof sum);
-            }
-          } else {
-            for (int r = 0; r < rows; ++r) to[r] = (from ? to[r] : 0) + total[i][r / S][r % S];
-          }
-        }
+        if (is_last)
+          for (int i = 0; i < count; ++i)
+            for (int r = 0; r <= ROWS; r += 16) __builtin_prefetch(out + (m + i) * stride + r, 1);
+        kind.products[(count - 1) / (INPUTS / 3)](*tile, panel, depth, totals[m / INPUTS].sums);
+        if (is_last) write(totals[m / INPUTS], count, std::min(ROWS, w.rows - row), out + m * stride, stride);
       }
     }
   }
 
  private:
-#if defined(__AVX512VNNI__)
-  static constexpr int S = ROWS;  // sums in a register
+  static constexpr int REGISTERS = ROWS / W;  // for the sums of one input
+  // The sums of INPUTS leave a few registers for weights and inputs. A panel and a tile of DEPTH columns fill 22 KiB of the
+  // first-level cache.
+#if defined(__AVX512F__)
+  static constexpr int INPUTS = 12, DEPTH = 256;
 #else
-  static constexpr int S = L;
+  static constexpr int INPUTS = 6, DEPTH = 512;
 #endif
-  static constexpr int REGISTERS = ROWS / S;
-  using Sums = VectorOf<float, S>::type;
-  using IntSums = VectorOf<int32_t, S>::type;
-  using SumPairs = VectorOf<int16_t, 2 * S>::type;
-  static constexpr int INPUTS = 12 / REGISTERS;  // 12 registers of sums leave a few for weights and inputs
-  static constexpr int DEPTH = 512;  // columns: a panel and a tile fill 22 KiB of the first-level cache with AVX2
 
   struct Panel {
-    alignas(64) LaneWords pairs[DEPTH / 2][2];
-    Lanes scales[DEPTH / 16][2], least[DEPTH / 16][2];
+    alignas(64) uint32_t pairs[DEPTH / 2][ROWS];
+    float scales[DEPTH / 16][ROWS], least[DEPTH / 16][ROWS];
   };
 
   // Some inputs, as the words of a panel are split. They are rounded with one scale for 32 or 64 columns.
@@ -97,9 +91,21 @@ class IntegerPanels {
     }
   };
 
+  struct Totals {
+    Floats sums[INPUTS][REGISTERS];
+  };
+
+  void write(const Totals& totals, int count, int rows, float* out, int64_t stride) const {
+    for (int i = 0; i < count; ++i, out += stride) {
+      const auto& sums = totals.sums[i];
+      if (rows == ROWS) for (int part = 0; part < REGISTERS; ++part) store(out + part * W, from_ ? load(out + part * W) + sums[part] : sums[part]);
+      else for (int r = 0; r < rows; ++r) out[r] = (from_ ? out[r] : 0) + sums[r / W][r % W];
+    }
+  }
+
   struct Kind {
     void (*unpack)(const Weights&, int row, int from, int depth, Panel&);
-    void (*products[3])(const Tile&, const Panel&, int depth, Sums (&)[INPUTS][REGISTERS]);  // of a third, two and all INPUTS
+    void (*products[3])(const Tile&, const Panel&, int depth, Floats (&)[INPUTS][REGISTERS]);  // of a third, two and all INPUTS
   };
 
   static Kind kind_of(const Weights& w) {
@@ -114,61 +120,81 @@ class IntegerPanels {
     return {unpack, {products<GROUP, HAS_LEAST, THIRD>, products<GROUP, HAS_LEAST, 2 * THIRD>, products<GROUP, HAS_LEAST, INPUTS>}};
   }
 
+  // Rows that the matrix does not have repeat its last one.
   template <class Type>
   static void unpack_blocks(const Weights& w, int row, int from, int depth, Panel& to) {
     const char* const values = w.values + row * w.pitch + (int64_t)from / Type::WEIGHTS * Type::BYTES;
-    for (int half = 0; half < 2; ++half)
+    for (int first = 0; first < ROWS; first += L)
       for (int k = 0; k < depth; k += Type::WEIGHTS) {
         const auto blocks = blocks_at<Type, L>([&](int r) {
-          return values + std::min(half * L + r, w.rows - row - 1) * w.pitch + k / Type::WEIGHTS * Type::BYTES;
+          return values + std::min(first + r, w.rows - row - 1) * w.pitch + k / Type::WEIGHTS * Type::BYTES;
         });
         for (int i = 0; i < Type::SCALES; ++i) {
           const int at = k / (Type::WEIGHTS / Type::SCALES) + i;
-          for (int r = 0; r < L; ++r) to.scales[at][half][r] = blocks[r].scales[i];
-          if constexpr (!Type::ZERO) for (int r = 0; r < L; ++r) to.least[at][half][r] = blocks[r].least[i];
+          for (int r = 0; r < L; ++r) to.scales[at][first + r] = blocks[r].scales[i];
+          if constexpr (!Type::ZERO) for (int r = 0; r < L; ++r) to.least[at][first + r] = blocks[r].least[i];
         }
         for (int g = 0; g < Type::WEIGHTS / 32; ++g)
           for (int part = 0; part < PARTS; ++part) {
             LaneWords q[L];
             for (int r = 0; r < L; ++r) q[r] = blocks[r].integers(g, part);
-            split<8, Type::ZERO>(q, half, to.pairs + k / 2 + 16 * g + 2 * L * part);
+            split<8, Type::ZERO>(q, first, to.pairs + k / 2 + 16 * g + 2 * L * part);
           }
       }
   }
 
   template <int BITS>
   static void unpack_packed(const Weights& w, int row, int from, int depth, Panel& to) {
-    constexpr int COLUMNS = 32 * L / BITS;  // in a register
-    const int groups = w.groups(), share = std::min(w.group, 64), last = w.rows - row - 1;
-    const int first = from / w.group, count = (depth + w.group - 1) / w.group;
-    for (int half = 0; half < 2; ++half) {
-      const char* const values = w.values + row * w.pitch + (int64_t)from * BITS / 8;
+    constexpr int COLUMNS = 32 * W / BITS;  // in a register
+    const int last = w.rows - row - 1;
+    const char* const values = w.values + row * w.pitch + (int64_t)from * BITS / 8;
+    const char* const end = w.values + w.rows * w.pitch;
+    for (int first = 0; first < ROWS; first += W)
       for (int k = 0; k < depth; k += COLUMNS) {
-        LaneWords q[L];
-        for (int r = 0; r < L; ++r) {
-          const char* const at = values + std::min(half * L + r, last) * w.pitch + k * BITS / 8;
-          if (k + COLUMNS <= depth) q[r] = load<LaneWords>(at);
-          else q[r] = LaneWords{}, std::memcpy(&q[r], at, sizeof q[r] / 2);  // the matrix may end there
+        const char* const at = values + first * w.pitch + k * BITS / 8;
+        Words q[W];
+        if (end - at >= (W - 1) * w.pitch + 4 * W) {
+          for (int r = 0; r < W; ++r) q[r] = load<Words>(at + r * w.pitch);
+          split<BITS, 0>(q, first, to.pairs + k / 2);
+        } else {  // the matrix ends here
+          Words copy[W] = {};
+          for (int r = 0; r < W && first + r <= last; ++r) std::memcpy(&copy[r], at + r * w.pitch, std::min(COLUMNS, depth - k) * BITS / 8);
+          split<BITS, 0>(copy, first, to.pairs + k / 2);
         }
-        split<BITS, 0>(q, half, to.pairs + k / 2);
       }
-      for (int r = 0; r < L; ++r) {
-        const int64_t at = ((int64_t)(row + std::min(half * L + r, last)) * groups + first) * bytes(w.format);
-        float scales[DEPTH / 32], biases[DEPTH / 32];
-        widen(w.format, w.scales + at, scales, count), widen(w.format, w.biases + at, biases, count);
-        for (int k = 0; k < depth / share; ++k)
-          to.scales[k][half][r] = scales[k * share / w.group], to.least[k][half][r] = biases[k * share / w.group];
-      }
-    }
+    const auto gather = w.format == Format::f32 ? gather_groups<Format::f32> : w.format == Format::f16 ? gather_groups<Format::f16> : gather_groups<Format::bf16>;
+    gather(w, w.scales, row, from, depth, to.scales), gather(w, w.biases, row, from, depth, to.least);
   }
 
-  // L words from each of L rows become pairs.
-  template <int BITS, int ZERO>
-  static void split(LaneWords (&q)[L], int half, LaneWords (*to)[2]) {
+  // The scales or biases of a panel: one for each group, or for 64 columns of a larger one.
+  template <Format F>
+  static void gather_groups(const Weights& w, const char* numbers, int row, int from, int depth, float (*to)[ROWS]) {
+    constexpr int SIZE = F == Format::f32 ? 4 : 2;
+    const int64_t pitch = w.groups() * SIZE;
+    const int rows = std::min(ROWS, w.rows - row), shift = __builtin_ctz(w.group), columns = std::min(w.group, 64);
+    alignas(64) char stored[DEPTH / 32][ROWS * SIZE];
+    if (rows < ROWS) std::memset(stored, 0, sizeof stored);
+    int count = 0;
+    for (int k = from; k < from + depth; k += columns, ++count) {
+      const char* at = numbers + row * pitch + (k >> shift) * SIZE;
+#pragma GCC unroll 8
+      for (int r = 0; r < rows; ++r, at += pitch) std::memcpy(stored[count] + r * SIZE, at, SIZE);
+    }
+    for (int g = 0; g < count; ++g)
+      for (int r = 0; r < ROWS; r += W) store(to[g] + r, widen<F>(stored[g] + r * SIZE));
+  }
+
+  // COUNT words from each of COUNT rows, from the `first` on, become pairs.
+  template <int BITS, int ZERO, class V, int COUNT>
+  __attribute__((always_inline)) static void split(V (&q)[COUNT], int first, uint32_t (*to)[ROWS]) {
+    using Shorts = VectorOf<uint16_t, 2 * COUNT>::type;
     transpose(q);
-    for (int i = 0; i < L; ++i)
-      for (int shift = 0; shift < 16; shift += BITS, ++to)
-        to[0][half] = (LaneWords)((Pairs)(q[i] >> shift & ((1 << BITS) - 1) * 0x00010001) - (int16_t)ZERO);
+#pragma GCC unroll 16
+    for (int i = 0; i < COUNT; ++i)
+      for (uint16_t shift = 0; shift < 16; shift += BITS, ++to) {
+        const Shorts pairs = ((Shorts)q[i] >> shift & (uint16_t)((1 << BITS) - 1)) - (uint16_t)ZERO;
+        std::memcpy(*to + first, &pairs, sizeof pairs);
+      }
   }
 
   // Fetches the weights of the next panel, whose short pieces of rows the processor would not foresee.
@@ -177,33 +203,39 @@ class IntegerPanels {
     const int64_t size = w.pitch * DEPTH / w.columns, next = w.pitch * (is_last ? from_ : from + DEPTH) / w.columns;
     const char* at = w.values + (row + (is_last ? ROWS : 0)) * w.pitch + next;
     for (int r = 0; r < ROWS; ++r, at += w.pitch)
-      for (int64_t i = 0; i < size; i += 64) __builtin_prefetch(at + i);
+      for (int64_t i = 0; i < size; i += 64) __builtin_prefetch(at + i, 0, 2);
+    if (!w.bits) return;
+    // Scales and biases of the next rows: a part with each panel.
+    const int64_t all = ROWS * w.groups() * bytes(w.format), first = (row / ROWS + 1) * all;
+    for (int64_t i = first + all * from / w.columns; i < first + all * (from + DEPTH) / w.columns; i += 64)
+      __builtin_prefetch(w.scales + i, 0, 2), __builtin_prefetch(w.biases + i, 0, 2);
   }
 
   // total[m] = sum over `depth` columns of the m-th input times the panel, for M inputs.
   template <int GROUP, bool HAS_LEAST, int M>
-  __attribute__((noinline)) static void products(const Tile& x, const Panel& panel, int depth, Sums (&total)[INPUTS][REGISTERS]) {
+  __attribute__((noinline)) static void products(const Tile& x, const Panel& panel, int depth, Floats (&total)[INPUTS][REGISTERS]) {
     for (int g = 0; g < depth / GROUP; ++g) {
-      IntSums sum[M][REGISTERS] = {};
+      Ints sum[M][REGISTERS] = {};
 #pragma GCC unroll 4  // 3 % faster
-      for (int k = g * (GROUP / 2); k < (g + 1) * (GROUP / 2); ++k) {
-        SumPairs weights[REGISTERS];
-        for (int part = 0; part < REGISTERS; ++part) weights[part] = load<SumPairs>((const char*)panel.pairs[k] + part * sizeof(SumPairs));
+      for (int64_t i = 0, k = (int64_t)g * (GROUP / 2); i < GROUP / 2; ++i, ++k) {
+        __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 2)), 0, 2);  // long prompts exceed the second-level cache
+        WidePairs weights[REGISTERS];
+        for (int part = 0; part < REGISTERS; ++part) weights[part] = load<WidePairs>(panel.pairs[k] + part * W);
 #pragma GCC unroll 12
         for (int m = 0; m < M; ++m) {
-          IntSums both = x.pairs[m][k] - IntSums{};
+          Ints both = x.pairs[m][k] - Ints{};
           KEEP_IN_REGISTER(both);
           for (int part = 0; part < REGISTERS; ++part)
-            if constexpr (M > INPUTS / 3) sum[m][part] = add_pairs(sum[m][part], weights[part], (SumPairs)both);
-            else sum[m][part] += add_pairs(weights[part], (SumPairs)both);  // VNNI takes 5 cycles: 4 sums would wait for it
+            if constexpr (M > INPUTS / 3) sum[m][part] = add_pairs(sum[m][part], weights[part], (WidePairs)both);
+            else sum[m][part] += add_pairs(weights[part], (WidePairs)both);  // VNNI takes 5 cycles: 4 sums would wait for it
         }
       }
       for (int part = 0; part < REGISTERS; ++part) {
-        const Sums scales = load<Sums>((const char*)panel.scales[g] + part * sizeof(Sums));
+        const Floats scales = load(panel.scales[g] + part * W);
         for (int m = 0; m < M; ++m) {
           const float scale = x.scales[m][GROUP == 16 ? g / 2 : g], inputs = GROUP == 16 ? x.half_sums[m][g] : x.sums[m][g];
-          total[m][part] += __builtin_convertvector(sum[m][part], Sums) * (scales * scale);
-          if constexpr (HAS_LEAST) total[m][part] += load<Sums>((const char*)panel.least[g] + part * sizeof(Sums)) * inputs;
+          total[m][part] += __builtin_convertvector(sum[m][part], Floats) * (scales * scale);
+          if constexpr (HAS_LEAST) total[m][part] += load(panel.least[g] + part * W) * inputs;
         }
       }
     }

@@ -20,7 +20,13 @@ namespace kernels {
 
 class FewInputs {
  public:
-  static constexpr int MOST = 16;  // inputs; from there on unpacking the weights into panels is faster
+  static constexpr int MOST = 16;
+
+  // For more inputs, it is faster to unpack the weights into panels.
+  static bool suits(const Weights& w, int count) {
+    if (!IntegerPanels::are_faster(w)) return count <= MOST;
+    return count <= (w.blocks != Blocks::none ? 7 : W == 16 ? 8 : 11);
+  }
 
   // `x`: `count` rows of inputs.
   void prepare(const Weights& w, const float* const* x, int count) {
@@ -342,10 +348,8 @@ class ManyInputs {
   // before `from` have given is in `out` already.
   void multiply(const Weights& w, int panel, float* out, int64_t stride) const {
     const int row = panel * N, rows = std::min(N, w.rows - row);
-    if (IntegerPanels::are_faster(w)) {
-      for (int r = 0; r < rows; r += IntegerPanels::ROWS) integers_.multiply(w, row + r, out + r, stride);
-      return;
-    }
+    static_assert(IntegerPanels::ROWS == N);
+    if (IntegerPanels::are_faster(w)) return integers_.multiply(w, row, out, stride);
     alignas(64) static thread_local float unpacked[DEPTH * N];
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);

@@ -13,6 +13,18 @@ namespace kernels {
 // longer (AVX-512, 115 MB of weights).
 constexpr int AHEAD = 4096, AHEAD_SCALES = 1024;
 
+// COUNT numbers, each in as many neighbouring lanes.
+template <int COUNT>
+inline Floats spread(const float* numbers) {
+  if constexpr (COUNT == 1) return all(*numbers);
+#if defined(__AVX512F__)
+  const auto repeated = COUNT == 2 ? _mm512_castpd_ps(_mm512_set1_pd(load<double>(numbers))) : _mm512_broadcast_f32x4(_mm_loadu_ps(numbers));
+  return (Floats)_mm512_permutevar_ps(repeated, (__m512i)(Ints{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} / (W / COUNT)));
+#else
+  return halves(numbers);
+#endif
+}
+
 class InputsOfPacked {
  public:
   void prepare(const Weights& w, const float* const* x, int count) {
@@ -28,23 +40,26 @@ class InputsOfPacked {
 
  private:
   template <int BITS>
-  static constexpr int COVER = 32 * L / BITS;  // weights in a register
+  static constexpr int COVER = 32 * W / BITS;  // weights in a register
   template <int BITS>
   static constexpr int PARTS_OF = 16 / BITS;  // registers of 16-bit integers that it is split into
 
-  // A *step* is as many weights of a register as share a scale: all, or half of them.
+  // A *step* is as many weights of a register as share a scale, 64 at most: all, half or a quarter of them.
+  template <int BITS>
+  static constexpr int LONG_STEP = std::min(COVER<BITS>, 64);
+
   template <int BITS>
   void prepare_for(const Weights& w, const float* const* x, int count) {
-    step_ = std::min(COVER<BITS>, w.group), steps_ = w.columns / step_;
+    step_ = std::min(LONG_STEP<BITS>, w.group), steps_ = w.columns / step_;
     shift_ = __builtin_ctz(w.group / step_);
     for (int i = 0; i < W; ++i) scale_of_[i] = i >> shift_;
     const int in_register = COVER<BITS> / step_;
     count_ = count, registers_ = (steps_ + in_register - 1) / in_register;
     pitch_ = (steps_ + W - 1) / W * W;
-    levels_.assign((size_t)count * registers_ * PARTS_OF<BITS>, Pairs{});
+    levels_.assign((size_t)count * registers_ * PARTS_OF<BITS>, WidePairs{});
     scales_.assign((size_t)count * pitch_, 0.0f), sums_.assign((size_t)count * pitch_, 0.0f);
-    if constexpr (COVER<BITS> > 32) if (step_ < COVER<BITS>) return round<BITS, COVER<BITS> / 2>(x);
-    round<BITS, COVER<BITS>>(x);
+    if constexpr (LONG_STEP<BITS> > 32) if (step_ == 32) return round<BITS, 32>(x);
+    round<BITS, LONG_STEP<BITS>>(x);
   }
 
   template <int BITS, int STEP>
@@ -53,9 +68,9 @@ class InputsOfPacked {
     for (int m = 0; m < count_; ++m)
       for (int s = 0; s < steps_; ++s) {
         const RoundedInputs<2 * P, STEP> rounded(x[m] + (int64_t)s * STEP);
-        int32_t* to = (int32_t*)&levels_[((size_t)m * registers_ + s / IN_REGISTER) * P] + s % IN_REGISTER * (L / IN_REGISTER);
+        int32_t* to = (int32_t*)&levels_[((size_t)m * registers_ + s / IN_REGISTER) * P] + s % IN_REGISTER * (W / IN_REGISTER);
         for (int i = 0; i < STEP / 2; i += P, ++to)
-          for (int part = 0; part < P; ++part) to[part * L] = rounded.pairs[i + part];
+          for (int part = 0; part < P; ++part) to[part * W] = rounded.pairs[i + part];
         scales_[(size_t)m * pitch_ + s] = rounded.scale;
         for (int i = 0; i < STEP / 16; ++i) sums_[(size_t)m * pitch_ + (s >> shift_)] += rounded.sums[i];
       }
@@ -63,43 +78,42 @@ class InputsOfPacked {
 
   template <int BITS>
   void by_format(const Weights& w, int rows, float* out, int64_t stride) const {
-    if (w.format == Format::f32) by_split<BITS, Format::f32>(w, rows, out, stride);
-    if (w.format == Format::bf16) by_split<BITS, Format::bf16>(w, rows, out, stride);
-    if (w.format == Format::f16) by_split<BITS, Format::f16>(w, rows, out, stride);
+    if (w.format == Format::f32) by_step<BITS, Format::f32>(w, rows, out, stride);
+    if (w.format == Format::bf16) by_step<BITS, Format::bf16>(w, rows, out, stride);
+    if (w.format == Format::f16) by_step<BITS, Format::f16>(w, rows, out, stride);
   }
   template <int BITS, Format F>
-  void by_split(const Weights& w, int rows, float* out, int64_t stride) const {
-    if constexpr (COVER<BITS> > 32) if (step_ < COVER<BITS>) return by_count<BITS, F, true>(w, rows, out, stride);
-    by_count<BITS, F, false>(w, rows, out, stride);
+  void by_step(const Weights& w, int rows, float* out, int64_t stride) const {
+    if constexpr (LONG_STEP<BITS> > 32) if (step_ == 32) return by_count<BITS, F, 32>(w, rows, out, stride);
+    by_count<BITS, F, LONG_STEP<BITS>>(w, rows, out, stride);
   }
-  template <int BITS, Format F, bool IS_SPLIT>
+  template <int BITS, Format F, int STEP>
   void by_count(const Weights& w, int rows, float* out, int64_t stride) const {
     for (int row = 0; row < rows; row += 16) {  // as many as stay in the cache while all inputs are multiplied
       const int some = std::min(16, rows - row);
       int m = 0;
-      for (; m + 4 <= count_; m += 4) products<BITS, F, IS_SPLIT, 4>(w.from(row), some, m, out + row, stride);
-      for (; m + 2 <= count_; m += 2) products<BITS, F, IS_SPLIT, 2>(w.from(row), some, m, out + row, stride);
-      if (m < count_) products<BITS, F, IS_SPLIT, 1>(w.from(row), some, m, out + row, stride);
+      for (; m + 4 <= count_; m += 4) products<BITS, F, STEP, 4>(w.from(row), some, m, out + row, stride);
+      for (; m + 2 <= count_; m += 2) products<BITS, F, STEP, 2>(w.from(row), some, m, out + row, stride);
+      if (m < count_) products<BITS, F, STEP, 1>(w.from(row), some, m, out + row, stride);
     }
   }
 
   // M inputs, from the m0-th on, times some rows. Four sums are computed at once: one alone would wait for its last addition.
-  template <int BITS, Format F, bool IS_SPLIT, int M>
+  template <int BITS, Format F, int STEP, int M>
   __attribute__((noinline)) void products(const Weights& w, int rows, int m0, float* out, int64_t stride) const {
-    constexpr int P = PARTS_OF<BITS>, SIZE = F == Format::f32 ? 4 : 2, R = 4 / M;
-    const int groups = w.groups(), bytes_of_step = step_ * BITS / 8;
+    constexpr int P = PARTS_OF<BITS>, SIZE = F == Format::f32 ? 4 : 2, R = 4 / M, IN_REGISTER = COVER<BITS> / STEP;
+    const int groups = w.groups();
     const Ints which = load<Ints>(scale_of_);
     const char *values = w.values, *scales = w.scales, *biases = w.biases;
     for (int row = 0; row < rows; row += R, values += R * w.pitch, scales += R * groups * SIZE, biases += R * groups * SIZE) {
-      Floats rest[M][R] = {};
+      Floats total[M][R] = {};
       for (int g = 0; g < groups; g += W)
         for (int r = 0; r < R; ++r) {
           const Floats bias = widen<F>(biases + (r * groups + g) * SIZE);
-          for (int m = 0; m < M; ++m) rest[m][r] += bias * load(&sums_[(size_t)(m0 + m) * pitch_ + g]);
+          for (int m = 0; m < M; ++m) total[m][r] += bias * load(&sums_[(size_t)(m0 + m) * pitch_ + g]);
         }
       for (int i = 0, size = R * groups * SIZE, next = std::max(AHEAD_SCALES, size); i < size; i += 64)
         __builtin_prefetch(scales + next + i), __builtin_prefetch(biases + next + i);
-      Lanes total[M][R] = {};
       // Weights are fetched in memory order. Fetching in order of use takes 1.4 times as long for large matrices.
       const char* ahead = values + std::max<int64_t>(AHEAD, R * w.pitch);
       for (int first = 0; first < steps_; first += W) {
@@ -111,29 +125,27 @@ class InputsOfPacked {
         }
         asm("" : "+m"(factors));  // else GCC shuffles them in registers, which takes longer than loading each
         const int end = std::min(W, steps_ - first);
-        for (int i = 0; i < end; i += IS_SPLIT ? 2 : 1) {
-          const char* const at = values + (int64_t)(first + i) * bytes_of_step;
-          const Pairs* const x = &levels_[((size_t)m0 * registers_ + (first + i) / (IS_SPLIT ? 2 : 1)) * P];
+        for (int i = 0; i < end; i += IN_REGISTER) {
+          const char* const at = values + (int64_t)(first + i) * (STEP * BITS / 8);
+          const WidePairs* const x = &levels_[((size_t)m0 * registers_ + (first + i) / IN_REGISTER) * P];
 #pragma GCC unroll 4  // else GCC may keep the sums in memory
           for (int r = 0; r < R; ++r) {
-            __builtin_prefetch(ahead), ahead += 4 * L;
-            const auto q = load<VectorOf<uint16_t, 2 * L>::type>(at + r * w.pitch);
-            Pairs part[P];
-            if constexpr (BITS == 4) part[0] = (Pairs)(q & 15), part[1] = (Pairs)(q >> 4 & 15), part[2] = (Pairs)(q >> 8 & 15), part[3] = (Pairs)(q >> 12);
-            else part[0] = (Pairs)(q & 255), part[1] = (Pairs)(q >> 8);
+            __builtin_prefetch(ahead), ahead += 4 * W;
+            const auto q = load<VectorOf<uint16_t, 2 * W>::type>(at + r * w.pitch);
+            WidePairs part[P];
+            for (int p = 0; p < P; ++p) part[p] = (WidePairs)(q >> (uint16_t)(p * BITS) & (uint16_t)((1 << BITS) - 1));
 #pragma GCC unroll 4
             for (int m = 0; m < M; ++m) {
-              const Pairs* const mine = x + (size_t)m * registers_ * P;
-              LaneInts added = add_pairs(add_pairs(part[0], mine[0]), part[1], mine[1]);
+              const WidePairs* const mine = x + (size_t)m * registers_ * P;
+              Ints added = add_pairs(add_pairs(part[0], mine[0]), part[1], mine[1]);
               if constexpr (P == 4) added = add_pairs(add_pairs(added, part[2], mine[2]), part[3], mine[3]);
-              const float* const factor = factors[m][r] + i;
-              total[m][r] += __builtin_convertvector(added, Lanes) * (IS_SPLIT ? halves(factor) : *factor - Lanes{});
+              total[m][r] += __builtin_convertvector(added, Floats) * spread<IN_REGISTER>(factors[m][r] + i);
             }
           }
         }
       }
-      const auto sum = [&](int i) { return four_lanes<L>(total[i / R][i % R]) + four_lanes<W>(rest[i / R][i % R]); };
-      const auto all = sums_of_lanes(sum(0), sum(1), sum(2), sum(3));
+      const auto sum = [&](int i) { return total[i / R][i % R]; };
+      const auto all = sums(sum(0), sum(1), sum(2), sum(3));
       for (int i = 0; i < 4; ++i) out[(m0 + i / R) * stride + row + i % R] = all[i];
     }
   }
@@ -141,7 +153,7 @@ class InputsOfPacked {
   int count_ = 0, step_ = 0, steps_ = 0, registers_ = 0, pitch_ = 0;
   int shift_ = 0;             // a scale is that of 2^shift_ steps
   int32_t scale_of_[W] = {};  // for each of W steps: its scale, counted from the first step's
-  std::vector<Pairs> levels_;
+  std::vector<WidePairs> levels_;
   std::vector<float> scales_, sums_;  // of the inputs of each step, and of each group of weights
 };
 

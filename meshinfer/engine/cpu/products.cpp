@@ -29,7 +29,7 @@ ManyInputs& many_inputs() {
 void multiply(const std::vector<Product>& products, const std::vector<const float*>& x) {
   auto& threads = Threads::shared();
   const int count = (int)x.size();
-  const bool is_few = count <= FewInputs::MOST;
+  const bool is_few = FewInputs::suits(products[0].weights, count);
   int64_t bytes = 0;
   for (const Product& product : products) bytes += product.weights.rows * product.weights.pitch;
   // Below some 100 KB of weights a second thread costs more than it brings.
@@ -69,7 +69,7 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
 // silu(gate) * up for matrices of the same shape.
 void multiply_gated(const Weights& gate, const Weights& up, const std::vector<const float*>& x, float* out) {
   const int count = (int)x.size();
-  if (count <= FewInputs::MOST) {
+  if (FewInputs::suits(gate, count)) {
     std::vector<float> right((size_t)count * up.rows);
     multiply({{gate, out}, {up, right.data()}}, x);
     return silu_times(out, right.data(), out, (int64_t)right.size());

@@ -5,6 +5,7 @@
 #include <cmath>
 #include <cstdint>
 #include <cstring>
+#include <utility>
 #if defined(__aarch64__)
 #include <arm_neon.h>
 #endif
@@ -99,6 +100,21 @@ inline Four sums(Floats a, Floats b, Floats c, Floats d) {
 #else
   return sums_of_lanes(four_lanes<W>(a), four_lanes<W>(b), four_lanes<W>(c), four_lanes<W>(d));
 #endif
+}
+
+// words[i][j] becomes words[j][i].
+template <int DISTANCE = 1, class V, int N>
+__attribute__((always_inline)) inline void transpose(V (&words)[N]) {
+  [&]<uint32_t... I>(std::integer_sequence<uint32_t, I...>) __attribute__((always_inline)) {
+    const V low{(I & DISTANCE ? N + I - DISTANCE : I)...}, high{(I & DISTANCE ? N + I : I + DISTANCE)...};
+#pragma GCC unroll 16
+    for (int i = 0; i < N; ++i)
+      if (!(i & DISTANCE)) {
+        const V a = words[i], b = words[i + DISTANCE];
+        words[i] = __builtin_shuffle(a, b, low), words[i + DISTANCE] = __builtin_shuffle(a, b, high);
+      }
+  }(std::make_integer_sequence<uint32_t, N>());
+  if constexpr (2 * DISTANCE < N) transpose<2 * DISTANCE>(words);
 }
 
 // exp with a relative error below 2e-7; saturates at exp(-87) and exp(88), so it never gives a subnormal or infinity.

@@ -22,7 +22,7 @@ MEASURING_SECONDS = 5.0
 """For all kinds of one probe, once its process has started. Longer gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
 """For a probe's process to start, measure and answer: 7 s, several times as long on a busy machine."""
-ENGINE_REVISION = 2
+ENGINE_REVISION = 3
 """Raise it when a change makes the engine much faster: every node then measures its speed again."""
 ENGINE_VARIABLES = ("MESHINFER_KERNELS", "MESHINFER_THREADS", "MESHINFER_BLAS", "OPENBLAS_NUM_THREADS")
 """Environment variables that change what the engine computes with."""
