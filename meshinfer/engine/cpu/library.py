@@ -60,8 +60,8 @@ def use_kernels(*, build: bool = False) -> KernelStatus:
 def resumer(path: Path) -> Callable[[], None]:
     """Returns a function that lets the loaded library at `path` compute with all its threads again.
 
-    After another program had a core, the library computes on one thread for up to a second (`threads.h`). A measurement in
-    that time would say that this machine has a single core.
+    After another program had a core, the library computes with fewer threads for a while (`threads.h`). A measurement in
+    that time would say that this machine has fewer cores.
     """
     return partial(ctypes.CDLL(str(path)).meshinfer_use_threads, thread_count())
 

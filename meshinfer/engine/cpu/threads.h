@@ -4,7 +4,8 @@
 // short pieces; then it sleeps. An idle process uses no processor time.
 //
 // Other programs come first. When a thread that took a part does not finish it in the time that parts take, another
-// program has its core: the caller then computes alone for a while, which grows from 20 ms to a second while that goes on.
+// program has its core, and one thread fewer computes. That thread is tried again after a back-off, which grows from 20 ms to
+// a second while the tries fail.
 #pragma once
 #include <atomic>
 #include <chrono>
@@ -37,7 +38,7 @@ class Threads {
   void use(int count) {
     std::lock_guard turn(busy_);
     count_ = std::max(1, count);
-    alone_until_ = {}, alone_ = SHORTEST, punctual_ = 0;
+    activate(count_), back_off_ = SHORTEST, is_trying_ = false;
     for (; started_ < count_; ++started_) std::thread([this, me = started_] { serve(me); }).detach();
   }
 
@@ -46,7 +47,11 @@ class Threads {
   void run(int parts, const std::function<void(int)>& work) {
     std::unique_lock turn(busy_, std::try_to_lock);
     const auto began = Clock::now();
-    if (count() == 1 || parts == 1 || !turn || began < alone_until_) {
+    if (turn && active_ < count() && began >= next_try_) {
+      activate(active_ + 1);
+      is_trying_ = true, punctual_ = 0, next_try_ = began + back_off_;
+    }
+    if (active_ == 1 || parts == 1 || !turn) {
       for (int i = 0; i < parts; ++i) work(i);
       return;
     }
@@ -58,9 +63,10 @@ class Threads {
     for (int i = 0; done_.load() != parts; ++i) i < 2000 ? pause() : std::this_thread::yield();
     const auto usual = (finished - began) / std::max(1, mine);
     if (Clock::now() - finished < 3 * usual + LATE) {
-      if (++punctual_ == 500) punctual_ = 0, alone_ = SHORTEST;
+      if (is_trying_ && ++punctual_ == 500) is_trying_ = false, back_off_ = SHORTEST, next_try_ = finished;
     } else {
-      punctual_ = 0, alone_until_ = finished + alone_, alone_ = std::min(2 * alone_, LONGEST);
+      activate(active_ - 1);
+      is_trying_ = false, next_try_ = finished + back_off_, back_off_ = std::min(2 * back_off_, LONGEST);
     }
   }
 
@@ -69,6 +75,8 @@ class Threads {
   static constexpr std::chrono::milliseconds SHORTEST{20}, LONGEST{1000};
   static constexpr auto LATE = std::chrono::milliseconds(1);  // less than another program's time slice
   static constexpr auto WATCH = std::chrono::microseconds(50);  // longer saves wake-ups and costs processor time
+
+  void activate(int threads) { active_ = threads, active_.notify_all(); }
 
   // The number of parts and the next one stand in one word: a late thread cannot mix two pieces of work.
   // Returns how many parts this thread computed.
@@ -85,7 +93,8 @@ class Threads {
 
   void serve(int me) {
     for (unsigned seen = round_.load();;) {
-      if (me < count()) take();
+      for (int active; me >= (active = active_);) active_.wait(active);
+      take();
       const auto until = Clock::now() + WATCH;
       while (round_.load() == seen && Clock::now() < until)
         for (int i = 0; i < 20; ++i) pause();
@@ -95,12 +104,14 @@ class Threads {
   }
 
   std::atomic<int> count_{1};
+  std::atomic<int> active_{1};  // of them; the others leave their cores to other programs
   int started_ = 1;
   const std::function<void(int)>* work_ = nullptr;
   std::mutex busy_;  // guards what follows up to `round_`
-  Clock::time_point alone_until_{};
-  std::chrono::milliseconds alone_ = SHORTEST;
-  int punctual_ = 0;  // pieces of work in a row without a late thread
+  Clock::time_point next_try_{};
+  std::chrono::milliseconds back_off_ = SHORTEST;
+  bool is_trying_ = false;  // a thread was added
+  int punctual_ = 0;        // pieces of work since then
   std::atomic<unsigned> round_{0};
   std::atomic<uint64_t> tickets_{0};  // parts << 32 | next part
   std::atomic<int> done_{0};
