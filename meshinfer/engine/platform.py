@@ -51,9 +51,10 @@ class Platform:
     def timer(self) -> Callable[[], float]:
         """The clock for measuring a computation as if nothing else ran on this machine.
 
-        On a Linux CPU this is the processor time of the calling thread, which computes its share of each operation. It
-        is steady to 4 % on a machine with three times more work than cores, where wall-clock time is off by a factor of
-        3. The load from other programs is a separate number on the node's card. Elsewhere this is wall-clock time.
+        On a Linux CPU this is the processor time of the calling thread, which computes its share of each operation. With
+        one thread, it is steady to 4 % on a machine with three times more work than cores. With several, it grows when
+        the others get no core. The load from other programs is a separate number on the node's card. Elsewhere this is
+        wall-clock time.
         """
         return time.thread_time if self.computes_float32 and sys.platform.startswith("linux") else time.perf_counter
 

@@ -1,13 +1,13 @@
 """Repeats a measurement until it is steady or its time is up.
 
-The result is the median, because single runs may be disturbed. The spread of the middle half tells how reliable it is,
-and ends the repetition early on a quiet machine. Pure except for the two clocks, which are arguments.
+The result is the median of the runs that no other program has disturbed. The spread of the middle half tells how reliable it
+is, and ends the repetition early on a quiet machine. Pure except for the clocks, which are arguments.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 
 Clock = Callable[[], float]
@@ -17,6 +17,8 @@ STEADY_SPREAD = 0.02
 LEAST_RUNS = 4
 """With fewer runs the spread means nothing."""
 MOST_RUNS = 25
+DISTURBED_SHARE = 0.05
+"""A run is disturbed if its threads have waited for a core for more than this share of its time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,13 @@ class Times:
 
 
 def repeat(
-    run: Callable[[], object], allowed_seconds: float, *, now: Clock, timer: Clock, least_seconds: float = 0.0
+    run: Callable[[], object],
+    allowed_seconds: float,
+    *,
+    now: Clock,
+    timer: Clock,
+    least_seconds: float = 0.0,
+    waited: Clock = lambda: 0.0,
 ) -> Times:
     """Time `run` until it is steady, at least once. No run starts that would probably end too late.
 
@@ -51,21 +59,30 @@ def repeat(
         now: wall-clock time.
         timer: the clock that measures. It can be CPU time, which does not depend on other processes.
         least_seconds: it goes on for this long, however steady and however many the runs are.
+        waited: time for which this process's threads have waited for a core. If all runs are disturbed, all count, and
+            the spread is 1.
     """
     begin = now()
-    seconds = [_timed(run, timer)]
+    warm_up = _timed(run, timer)
     longest = now() - begin
-    warmed_up = False
-    while now() - begin + longest <= allowed_seconds:
-        before = now()
+    seconds: list[float] = []
+    undisturbed: list[tuple[float, float]] = []  # end and duration
+    while (before := now()) - begin + longest <= allowed_seconds:
+        waited_before = waited()
         seconds.append(_timed(run, timer))
-        longest = max(longest if warmed_up else 0.0, now() - before)
-        if not warmed_up:
-            del seconds[0]
-            warmed_up = True
-        if before - begin >= least_seconds and (len(seconds) >= MOST_RUNS or Times.of(seconds).spread <= STEADY_SPREAD):
+        end, wait = now(), waited() - waited_before
+        longest = max(longest if len(seconds) > 1 else 0.0, end - before)
+        if wait > DISTURBED_SHARE * seconds[-1]:
+            # A wait is counted when it ends, so it may have lasted through earlier runs.
+            undisturbed = [each for each in undisturbed if each[0] <= end - wait]
+            continue
+        undisturbed.append((end, seconds[-1]))
+        times = Times.of([duration for _, duration in undisturbed])
+        if before - begin >= least_seconds and (times.count >= MOST_RUNS or times.spread <= STEADY_SPREAD):
             break
-    return Times.of(seconds)
+    if undisturbed:
+        return Times.of([duration for _, duration in undisturbed])
+    return replace(Times.of(seconds or [warm_up]), spread=1.0)
 
 
 def _timed(run: Callable[[], object], timer: Clock) -> float:

@@ -17,7 +17,7 @@ Whole layers are measured instead of single matrix products, because the operati
 softmax, unpacking) also take time in proportion to the sizes: on a CPU a third of a prefill. The part that does not
 depend on the sizes is `l`, which the narrow layers show.
 
-Times are taken with `Platform.timer`.
+Times are taken with `Platform.timer`. Runs in which another program took a core are left out (`engine.repeat`).
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ from mlx import nn
 from mlx.utils import tree_map_with_path
 from mlx_lm.models.llama import Model, ModelArgs
 
+from meshinfer.base.waited_for_cores import waited_seconds
 from meshinfer.engine.block_layers import use_blocks
 from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.cpu.float32 import compute_in_float32
-from meshinfer.engine.cpu.library import resumer
+from meshinfer.engine.cpu.library import resumer, thread_count
 from meshinfer.engine.loader import parameters_of
 from meshinfer.engine.platform import Platform
 from meshinfer.engine.repeat import Clock, Times, repeat
@@ -107,6 +108,7 @@ class _Probe:
         floats = engine_kind("bfloat16" if self._packing else kind, arithmetic)
         self._dtype: mx.Dtype = getattr(mx, floats)
         self._now, self._timer = now, platform.timer
+        self._waited: Clock = lambda: 0.0  # the CPU time of a single thread does not depend on other programs
         if path := platform.kernels.path:
             resume, usual = resumer(path), platform.timer
 
@@ -115,6 +117,8 @@ class _Probe:
                 return usual()
 
             self._timer = timer
+            if thread_count() > 1:
+                self._waited = waited_seconds
 
     def measure(self, seconds: float) -> MeasuredKind:
         end = self._now() + seconds
@@ -215,7 +219,8 @@ class _Probe:
         return self._repeat(stage.decode, allowed_seconds, least_seconds)
 
     def _repeat(self, run: Callable[[], object], allowed_seconds: float, least_seconds: float = 0.0) -> Times:
-        return repeat(run, max(0.0, allowed_seconds), now=self._now, timer=self._timer, least_seconds=least_seconds)
+        allowed = max(0.0, allowed_seconds)
+        return repeat(run, allowed, now=self._now, timer=self._timer, least_seconds=least_seconds, waited=self._waited)
 
 
 def _timed(run: Callable[[], object], timer: Clock) -> float:

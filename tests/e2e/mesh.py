@@ -26,6 +26,8 @@ FRANCE = "What is the capital of France?"
 SETTLE_SECONDS = 60.0
 PLACE_SECONDS = 180.0
 """Time for three runners to start and load on two cores that are shared with other tests."""
+HTTP = httpx.Client(limits=httpx.Limits(max_keepalive_connections=0))
+"""Shared, because each new client reads the system's certificates: polling would take half a core from the agents."""
 
 
 def memory_for_two(model_store: Path) -> tuple[str, str]:
@@ -96,7 +98,7 @@ class LocalMesh:
         query = {"model_id": MODEL, "context": context, "concurrency": 1, "layers": wanted, **options}
         previews = get(self.url(through), "/instance/previews", **query)["previews"]
         chosen = next(p for p in previews if not p["error"] and len(p["placement"]["seats"]) == nodes)
-        answer = httpx.post(f"{self.url(through)}/instance", json=chosen, timeout=PLACE_SECONDS)
+        answer = HTTP.post(f"{self.url(through)}/instance", json=chosen, timeout=PLACE_SECONDS)
         assert answer.status_code == 201, answer.text
         instance_id = answer.json()["instance_id"]
 
@@ -110,7 +112,7 @@ class LocalMesh:
 
     def delete_all(self, through: str) -> None:
         for instance in get(self.url(through), "/instance")["instances"]:
-            answer = httpx.delete(f"{self.url(through)}/instance/{instance['instance_id']}", timeout=30)
+            answer = HTTP.delete(f"{self.url(through)}/instance/{instance['instance_id']}", timeout=30)
             assert answer.status_code == 200, answer.text
             assert answer.json()["unconfirmed"] == []
         wait_until(lambda: all(not instances(r.url) for r in self.agents.values()), 10, "nothing is placed")
@@ -176,7 +178,7 @@ def local_mesh(directory: Path, model_store: Path, names: tuple[str, ...], *opti
 
 
 def get(url: str, path: str, **query: object) -> Any:
-    answer = httpx.get(url + path, params=query, timeout=30)  # type: ignore[arg-type]
+    answer = HTTP.get(url + path, params=query, timeout=30)  # type: ignore[arg-type]
     assert answer.status_code == 200, answer.text
     return answer.json()
 

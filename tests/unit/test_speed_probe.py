@@ -49,7 +49,7 @@ class Node:
     def __init__(self, home: Path) -> None:
         self.home = home
         self.wanted = {"q4g64": LayerShape()}
-        self.busy = False
+        self.busy = self.is_slowed = False
         self.fingerprint = "m1"
         self.running: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
         self.asked: list[ProbeQuestion] = []
@@ -91,6 +91,7 @@ class Node:
             ask=self.ask,
             arithmetic=False,
             in_thread=at_once,
+            is_slowed=lambda: self.is_slowed,
         )
         return SpeedProbe(ports, self.probe_gate)
 
@@ -282,6 +283,12 @@ async def test_small_differences_are_not_published(node: Node, autojump_clock) -
 
 async def test_steps_of_several_sessions_are_ignored(node: Node, autojump_clock) -> None:
     await run_for(node, 60, 1.0, sessions=3)
+    assert node.card == (KindSpeed("q4g64", SPEED),)
+
+
+async def test_the_load_of_other_programs_does_not_count_twice(node: Node, autojump_clock) -> None:
+    node.is_slowed = True
+    await run_for(node, 60, 1.0)
     assert node.card == (KindSpeed("q4g64", SPEED),)
 
 

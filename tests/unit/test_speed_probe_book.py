@@ -158,6 +158,14 @@ def test_unsteady_kinds_are_measured_again_and_the_steadiest_number_is_kept() ->
     assert book.by_kind["q4g64"].spread == 0.3
 
 
+def test_an_unsteady_number_of_an_earlier_start_is_measured_again_later() -> None:
+    earlier = SpeedBook("m")
+    earlier.measured(report("q4g64", spread=1.0), 0)
+    book = SpeedBook.from_bytes(earlier.to_bytes(), "m")
+    assert "q4g64" not in book.due(WANTED, 50)
+    assert "q4g64" in book.due(WANTED, 50 + UNSTEADY_AGAIN_SECONDS)
+
+
 def test_a_less_steady_measurement_changes_nothing() -> None:
     book = SpeedBook("m")
     book.measured(report("q4g64", spread=0.2), 0)

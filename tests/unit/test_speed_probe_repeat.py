@@ -78,3 +78,26 @@ def test_the_order_of_runs_does_not_matter(seconds: list[float], random) -> None
 def test_a_least_duration_outlasts_a_steady_but_slow_beginning() -> None:
     machine = Machine([2.0] * 10 + [1.0] * 90)
     assert repeat(machine.run, 100, now=machine.now, timer=machine.now, least_seconds=60).median == 1.0
+
+
+def shared(durations: list[float], waits: list[float]) -> Times:
+    """The times of runs during which threads wait for a core, as reported at the end of each."""
+    machine = Machine(durations)
+
+    def waited() -> float:
+        return sum(waits[run % len(waits)] for run in range(machine.runs))
+
+    return repeat(machine.run, 100, now=machine.now, timer=machine.now, waited=waited)
+
+
+def test_runs_that_other_programs_disturb_are_left_out() -> None:
+    assert shared([2.0, 2.0, 1.0], waits=[1.0, 1.0, 0.0]) == Times(1.0, 0.0, LEAST_RUNS)
+
+
+def test_a_long_wait_counts_for_all_runs_that_it_lasted_through() -> None:
+    assert shared([2.0], waits=[0.0, 0.0, 6.0]).spread == 1.0
+
+
+def test_a_machine_that_is_always_busy_gives_the_greatest_spread() -> None:
+    times = shared([2.0], waits=[1.0])
+    assert (times.median, times.spread) == (2.0, 1.0)

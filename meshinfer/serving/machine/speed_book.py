@@ -4,7 +4,8 @@ Measurements belong to a *fingerprint*: machine, engine versions and power sourc
 so that neither unplugging a laptop nor a restart repeats them. A kind of weights is due
 
 - when it is wanted and has no number under the present fingerprint;
-- ten minutes after an unsteady measurement (a busy machine), a few times; the steadier one is kept;
+- ten minutes after an unsteady measurement (a busy machine), or after a start that finds one, a few times; the steadier
+  one is kept;
 - after a failed probe, with a growing back-off.
 """
 
@@ -139,12 +140,10 @@ class SpeedBook:
         return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, now)}
 
     def _is_due(self, kind: str, now: float) -> bool:
-        known, tries = self.by_kind.get(kind), self._tries.get(kind, _Tries())
-        if known is None:
+        if (known := self.by_kind.get(kind)) is None:
             return True
-        # A number from an earlier start is kept as it is, steady or not: `count` is 0 then.
-        unsteady = known.spread > UNSTEADY_SPREAD and 0 < tries.count < UNSTEADY_TRIES
-        return unsteady and now >= tries.not_before
+        tries = self._tries.setdefault(kind, _Tries(not_before=now + UNSTEADY_AGAIN_SECONDS))
+        return known.spread > UNSTEADY_SPREAD and tries.count < UNSTEADY_TRIES and now >= tries.not_before
 
     def measured(self, report: SpeedReport, now: float) -> tuple[str, ...]:
         """Record a report; returns the kinds whose numbers have changed."""

@@ -76,6 +76,8 @@ class ProbePorts:
     arithmetic: bool | Arithmetic
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = trio.to_thread.run_sync
     """Runs a blocking function. Simulations call it directly, because their virtual clock does not wait for threads."""
+    is_slowed: Callable[[], bool] = lambda: False
+    """Whether the node's card says that other programs slow down the engine."""
 
 
 class SpeedProbe:
@@ -150,11 +152,11 @@ class SpeedProbe:
             is_rank = placement.seats[key.seat_index].ranks > 1
             if card is None or heartbeat.sessions != 1 or heartbeat.steps <= before or is_rank:
                 continue
+            if self._ports.is_slowed():  # the load of other programs is on the card already, and would count twice
+                continue
             predicted = self._predicted_seconds(book, card, placement, key.seat_index, heartbeat)
             kind = engine_kind(card.weight_kind, self._ports.arithmetic)
             steps = heartbeat.steps - before
-            # `computing_seconds` is measured with the probe's clock: other programs' load is on the card already, and
-            # would count twice.
             self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
         self._publish(book)
 
@@ -282,6 +284,7 @@ def node_probe(
             fingerprint=partial(machine_fingerprint, card().accelerator),
             ask=ask_process,
             arithmetic=arithmetic,
+            is_slowed=lambda: card().slowdown > 1,
         ),
         seats.runners.probe_gate,
     )
