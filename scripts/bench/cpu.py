@@ -26,6 +26,8 @@ from pathlib import Path
 from typing import Any
 
 PROMPT_TOKENS, ANSWER_TOKENS = 128, 40
+PLAIN_TOKENS = 3
+"""Of prompt and answer for mlx-lm as it comes, which takes seconds for each. It has one thread, and no faster way for prompts."""
 SHAPE: dict[str, Any] = {
     "model_type": "llama", "hidden_size": 2048, "num_hidden_layers": 22, "intermediate_size": 5632,
     "num_attention_heads": 32, "num_key_value_heads": 4, "rms_norm_eps": 1e-5, "vocab_size": 32000,
@@ -40,7 +42,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--context", type=int, default=PROMPT_TOKENS, help="tokens of the prompt")
     parser.add_argument("--models", default="small,large")
-    parser.add_argument("--plain", action="store_true", help="also mlx-lm as it comes (minutes)")
+    parser.add_argument("--plain", action="store_true", help="also mlx-lm as it comes")
     parser.add_argument("--directory", type=Path, default=Path("/tmp/meshinfer-bench-cpu"))
     parser.add_argument("--processor-time", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--child", nargs=2, metavar=("ENGINE", "MODEL"), help=argparse.SUPPRESS)
@@ -55,11 +57,15 @@ def main() -> None:
             print(json.dumps(CHILDREN[engine](Path(model), options.context)))
         return
     models = prepare(options.directory, options.models.split(","), options.llama)
-    engines = ["meshinfer", "mlx-lm on our kernels", *(["mlx-lm"] if options.plain else [])]
     measured: dict[tuple[str, str, str], list[dict[str, float]]] = {}
     for _ in range(options.rounds):
         for name, (folder, *files) in models.items():
             for threads in options.threads.split(","):
+                engines = [
+                    "meshinfer",
+                    "mlx-lm on our kernels",
+                    *(["mlx-lm"] if options.plain and threads == "1" else []),
+                ]
                 for engine in [*(f"llama.cpp, {file.suffixes[-2][1:]}" for file in files if options.llama), *engines]:
                     wanted = next((file for file in files if engine.endswith(file.suffixes[-2][1:])), None)
                     kind = "llama.cpp" if wanted else engine
@@ -85,7 +91,9 @@ def _shown(runs: list[dict[str, float]], field: str) -> str:
 # --- engines --------------------------------------------------------------------------------------
 
 
-def _measure(read: Callable[[list[int], bool], int], vocabulary: int, context: int) -> dict[str, float]:
+def _measure(
+    read: Callable[[list[int], bool], int], vocabulary: int, context: int, answer: int = ANSWER_TOKENS
+) -> dict[str, float]:
     """`read` takes the next tokens and whether to return the likeliest one after them.
 
     As in a runner, in mlx-lm and in llama-bench, the prompt gives logits for its last token only.
@@ -97,7 +105,7 @@ def _measure(read: Callable[[list[int], bool], int], vocabulary: int, context: i
     token = read(prompt[-1:], True)
     prefill = context / (time.perf_counter() - began)
     steps: list[float] = []
-    for _ in range(ANSWER_TOKENS):
+    for _ in range(answer):
         began = time.perf_counter()
         token = read([token], True)
         steps.append(time.perf_counter() - began)
@@ -174,7 +182,7 @@ def _mlx_lm(model: Path, context: int, *, kernels: bool) -> dict[str, float]:
         mx.eval(likeliest if samples else (), [entry.state for entry in cache])
         return likeliest.item() if samples else 0
 
-    return _measure(read, config["vocab_size"], context)
+    return _measure(read, config["vocab_size"], *((context,) if kernels else (PLAIN_TOKENS, PLAIN_TOKENS)))
 
 
 CHILDREN: dict[str, Callable[[Path, int], dict[str, float]]] = {
