@@ -1,7 +1,7 @@
 """POST /bench/completions: prompts and answers of exact lengths, with the time of every token. Pure.
 
-The request is handled like a chat completion, from admission to detokenising, with two differences: the prompt is given
-as a number of tokens or as token ids, and end-of-sequence tokens do not end the answer.
+The request is handled like a chat completion, from admission to detokenising, with three differences: the prompt is given
+as a number of tokens or as token ids, end-of-sequence tokens do not end the answer, and each step gives one token.
 
     {"model": "smollm2-135m", "prompt_tokens": 512, "output_tokens": 128}
 
@@ -64,6 +64,8 @@ class BenchBody(BaseModel):
     """Seed for the prompt and for sampling. Random if not given."""
     temperature: Annotated[float, Field(ge=0, le=10)] = 0.0
     stream: bool = False
+    guesses: bool = False
+    """Let steps check guessed tokens, as in a chat. The answer to a random prompt often repeats itself, and then seems fast."""
 
 
 def parse_bench(body: Mapping[str, Any]) -> BenchBody:
@@ -95,7 +97,7 @@ def to_exact_ask(body: BenchBody) -> GenerationInput:
         max_new_tokens=body.output_tokens,
         seed=body.seed,
         sampling={"temperature": body.temperature},
-        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0),
+        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses),
     )
 
 

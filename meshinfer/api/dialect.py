@@ -23,6 +23,7 @@ class ExactPrompt:
 
     token_ids: tuple[int, ...] = ()
     random_tokens: int = 0
+    guesses: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,7 @@ class _Prompt:
     """Number of its tokens in the cache."""
     single: int
     """Its cache until its first turn: of one sequence. 0: none."""
+    guesses: bool
     batch: int = 0
     """Its cache from its first turn on: a batch of one."""
 
@@ -153,14 +154,21 @@ class MicroBatches:
         if self.count != 1:
             return None
         if self._prompts:
-            return self._prompts[0].session, self._prompts[0].token_ids
+            (prompt,) = self._prompts
+            return (prompt.session, prompt.token_ids) if prompt.guesses else None
         (row,) = (row for each in self._micro_batches for row in each.rows)
         return (row.session, row.lookup.tokens) if row.lookup else None
 
     # --- sequences ------------------------------------------------------------------------------
 
     def insert(
-        self, session: int, token_ids: Sequence[int], cache: CacheHandle | None = None, position: int = 0
+        self,
+        session: int,
+        token_ids: Sequence[int],
+        cache: CacheHandle | None = None,
+        position: int = 0,
+        *,
+        guesses: bool = True,
     ) -> None:
         """Add a sequence.
 
@@ -170,10 +178,13 @@ class MicroBatches:
             cache: from `set_aside`, if the stages have computed a part of the sequence; None: start with an empty
                 cache.
             position: number of tokens that every stage has in `cache`. Caches with more are truncated.
+            guesses: whether its forward passes may contain guesses.
         """
         if cache is not None:
             self._log("cut", cache.number, rows=(position,))
-        self._prompts.append(_Prompt(session, token_ids, position, cache.number if cache else 0))
+        self._prompts.append(
+            _Prompt(session, token_ids, position, cache.number if cache else 0, guesses and self._guesses)
+        )
 
     def set_aside(self) -> CacheHandle:
         """Name a cache for steps that run before its sequence is inserted. The first of them creates it."""
@@ -300,7 +311,7 @@ class MicroBatches:
         for prompt in self._prompts:
             if prompt.position == prompt.last:
                 smallest = min(self._micro_batches, key=lambda each: len(each.rows))
-                lookup = PromptLookup(prompt.token_ids) if self._guesses else None
+                lookup = PromptLookup(prompt.token_ids) if prompt.guesses else None
                 row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
                 self._add_row(smallest, self._batch_of(prompt), row)
         self._prompts = [prompt for prompt in self._prompts if prompt.position < prompt.last]

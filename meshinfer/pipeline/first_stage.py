@@ -415,7 +415,7 @@ class FirstStage:
         if record.resumed or (record.shares_caches and self._is_kept(record)):
             self._resuming[session.number] = ResumedSession(self._batches.set_aside())
         else:
-            self._batches.insert(session.number, record.token_ids)
+            self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
     def _is_kept(self, record: OpenSession) -> bool:
         """Whether this stage has kept caches that save the session more time than a recall takes."""
@@ -443,7 +443,8 @@ class FirstStage:
             Whether a step was sent.
         """
         for number, resuming in list(self._resuming.items()):
-            token_ids = self._running[number].record.token_ids
+            record = self._running[number].record
+            token_ids = record.token_ids
             if not resuming.is_recalled:
                 resuming.is_recalled = True
                 row = (number, 0, len(token_ids))
@@ -457,7 +458,7 @@ class FirstStage:
                 self._end([number])
                 continue
             if resuming.sent_steps == len(plan.steps):
-                self._batches.insert(number, token_ids, resuming.cache, plan.position)
+                self._batches.insert(number, token_ids, resuming.cache, plan.position, guesses=record.guesses)
                 del self._resuming[number]
                 continue
             step = plan.steps[resuming.sent_steps]

@@ -37,6 +37,8 @@ class GenerateRequest:
     """Its prompt may be answered from the caches of earlier requests."""
     client: str = ""
     """Names the program that asks. Programs whose requests wait for the same instance take turns."""
+    guesses: bool = True
+    """Its steps may check guessed tokens."""
 
 
 @dataclass(frozen=True, slots=True)

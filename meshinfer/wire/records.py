@@ -78,6 +78,8 @@ class OpenSession:
     """It may use what stages have kept of earlier sessions, and later ones may use its caches. Not for measurements."""
     client: Annotated[str, sized(0, 64)] = ""
     """Names the program that asks, among those of this origin."""
+    guesses: bool = True
+    """Its steps may check guessed tokens. Not for measurements, whose text often repeats itself."""
 
 
 @dataclass(frozen=True, slots=True)

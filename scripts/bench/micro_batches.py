@@ -22,11 +22,9 @@ import socket
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, pairwise
@@ -139,20 +137,6 @@ class Pipeline(PipelineUnderTest):
             proxy.wait()
 
 
-@contextmanager
-def without_guesses() -> Iterator[None]:
-    """Processes that start now do not guess."""
-    with tempfile.TemporaryDirectory() as directory:
-        patch = "from meshinfer.engine.prompt_lookup import PromptLookup\nPromptLookup.guess = lambda self: []\n"
-        (Path(directory) / "sitecustomize.py").write_text(patch, encoding="utf-8")
-        before = os.environ.get("PYTHONPATH", "")
-        os.environ["PYTHONPATH"] = f"{directory}:{before}"
-        try:
-            yield
-        finally:
-            os.environ["PYTHONPATH"] = before
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sessions", default="6")
@@ -169,11 +153,10 @@ def main() -> None:
     pull(MODEL, ModelStore(store), lambda _: None)
     setups = {name: setup for name, setup in SETUPS.items() if options.only in name}
     for sessions in map(int, options.sessions.split(",")):
-        with without_guesses():
-            pipelines = {
-                name: [Pipeline(store / MODEL, setup, sessions, first_core=copy) for copy in range(setup.copies)]
-                for name, setup in setups.items()
-            }
+        pipelines = {
+            name: [Pipeline(store / MODEL, setup, sessions, first_core=copy) for copy in range(setup.copies)]
+            for name, setup in setups.items()
+        }
         try:
             measure(pipelines, sessions, options.rounds, reads_prompt=not options.skip_prompt)
         finally:
@@ -218,7 +201,7 @@ def measure(pipelines: dict[str, list[Pipeline]], sessions: int, rounds: int, *,
 
 def together(origin: TimedOrigin, sessions: int) -> float:
     """Tokens per second of all sessions, once each has its first one."""
-    records = [origin.open(session([7 + n] * PROMPT_TOKENS, ANSWER_TOKENS)) for n in range(sessions)]
+    records = [origin.open(session([7 + n] * PROMPT_TOKENS, ANSWER_TOKENS, guesses=False)) for n in range(sessions)]
     for record in records:
         origin.ids(record)
     times = [origin.times(record, Token) for record in records]
@@ -232,7 +215,7 @@ def wait_for_prompt(origin: TimedOrigin, sessions: int) -> tuple[float, float]:
     began = time.monotonic()
     origin.ids(alone)
     chunk_seconds = origin.times(alone, Prefilled)[0] - began
-    others = [origin.open(session([7 + n] * PROMPT_TOKENS, 400)) for n in range(sessions - 1)]
+    others = [origin.open(session([7 + n] * PROMPT_TOKENS, 400, guesses=False)) for n in range(sessions - 1)]
     for record in others:
         origin.next_token(record)
     began = time.monotonic()

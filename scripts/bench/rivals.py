@@ -98,7 +98,7 @@ def our_stages(model: Path, cuts: Sequence[int]) -> Iterator[Callable[[Sequence[
 
     def answer(prompt: Sequence[int]) -> Times:
         began = time.monotonic()
-        record = origin.open(session(prompt, ANSWER_TOKENS, shares_caches=False))
+        record = origin.open(session(prompt, ANSWER_TOKENS, shares_caches=False, guesses=False))
         origin.ids(record)
         return [at - began for at in origin.times(record, Token)]
 

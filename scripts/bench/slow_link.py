@@ -26,7 +26,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.wire.records import GrammarReady, Sampling, UseGrammar
 from scripts.bench.guesses import code, edited, prose
-from scripts.bench.micro_batches import Pipeline, Setup, TimedOrigin, session, without_guesses
+from scripts.bench.micro_batches import Pipeline, Setup, TimedOrigin, session
 
 PROMPT_TOKENS = 600
 TEXTS = {
@@ -37,10 +37,10 @@ TEXTS = {
 }
 
 
-def rate(origin: TimedOrigin, prompt: Sequence[int], text: str, tokens: int, seed: int) -> float:
+def rate(origin: TimedOrigin, prompt: Sequence[int], text: str, tokens: int, seed: int, *, guesses: bool) -> float:
     """Tokens per second after the first one."""
     sampling = Sampling(seed=seed, temperature=0.0 if text else 0.7)
-    record = session(prompt, tokens, sampling=sampling, has_grammar=bool(text))
+    record = session(prompt, tokens, sampling=sampling, has_grammar=bool(text), guesses=guesses)
     if text:
         origin.send(UseGrammar(record.session_id, f"start: {json.dumps(text)}"), to_last=True)
         assert isinstance(ready := origin.next_record(record), GrammarReady), ready
@@ -71,10 +71,8 @@ def main() -> None:
     layers = config.get("num_hidden_layers") or config["n_layer"]
     tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
     setup = Setup((layers // 2,), delay_seconds=options.delay, has_cores=False)
-    with without_guesses():
-        plain = Pipeline(directory, setup, 1, layers)
-    guessing = Pipeline(directory, setup, 1, layers, str(store.path(options.draft)) if options.draft else "")
-    origins = [cast("TimedOrigin", each.origin()) for each in (plain, guessing)]
+    pipeline = Pipeline(directory, setup, 1, layers, str(store.path(options.draft)) if options.draft else "")
+    origin = cast("TimedOrigin", pipeline.origin())
     print("| answer | without guesses, tokens/s | with guesses | gain |\n|---|---|---|---|", flush=True)
     try:
         for name, text in TEXTS.items():
@@ -85,14 +83,15 @@ def main() -> None:
             )
             rates: list[list[float]] = [[], []]
             for number in range(options.rounds):
-                for origin, found in zip(origins, rates, strict=True):
-                    found.append(rate(origin, prompt.ids[:PROMPT_TOKENS], text, options.tokens, number))
+                for guesses, found in zip((False, True), rates, strict=True):
+                    found.append(
+                        rate(origin, prompt.ids[:PROMPT_TOKENS], text, options.tokens, number, guesses=guesses)
+                    )
             gains = [b / a for a, b in zip(*rates, strict=True)]
             shown = (f"{statistics.median(each):.2f} ({min(each):.2f} to {max(each):.2f})" for each in (*rates, gains))
             print(f"| {name} | {' | '.join(shown)} |", flush=True)
     finally:
-        for pipeline in (plain, guessing):
-            pipeline.close()
+        pipeline.close()
 
 
 if __name__ == "__main__":

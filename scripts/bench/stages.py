@@ -39,7 +39,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
 from mesh import MODEL, PLACE_SECONDS, LocalMesh, get, local_mesh, wait_until
 
 from scripts.bench import tensor
-from scripts.bench.micro_batches import without_guesses
 
 PROMPT_TOKENS, ANSWER_TOKENS = 128, 40
 CONTEXT = 512
@@ -85,7 +84,6 @@ def main() -> None:
         os.environ["MESHINFER_THREADS"] = threads
         measured: dict[str | int, Figures] = {"one process": Figures()} | {stages: Figures() for stages in wanted}
         with (
-            without_guesses(),
             tempfile.TemporaryDirectory() as homes,
             local_mesh(Path(homes), tried.store, (), "--memory", tried.memory) as mesh,
         ):

@@ -43,8 +43,6 @@ PATIENCE = 120.0
 SETTLING_SECONDS = 35.0
 """Links are first measured while the agents start, which makes them look slower, and again after 5, 10 and 20 s. The load of a
 machine is that of the last half minute."""
-TEMPERATURE = 2.0
-"""Text that repeats itself would be guessed instead of computed one token at a time."""
 
 
 def main() -> None:
@@ -152,7 +150,7 @@ def run(client: Client, preview: Any) -> tuple[float, float]:
     wait_until(lambda: client.ask("GET", path)["state"] == "ready", PATIENCE, "the instance is ready")
     for tokens in (4, ANSWER_TOKENS):  # the first one warms up
         lengths = {"prompt_tokens": PROMPT_TOKENS, "output_tokens": tokens}
-        body = {"model": MODEL, "temperature": TEMPERATURE, **lengths}
+        body = {"model": MODEL, **lengths}
         times = client.ask("POST", "/bench/completions", body)["token_seconds"]
     client.ask("DELETE", path)
     return 1 / statistics.median(b - a for a, b in itertools.pairwise(times)), times[0]

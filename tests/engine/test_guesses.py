@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from resume_kit import FragilePipeline, Loss, wanted
 from test_micro_batches import StaggeredPipeline
@@ -16,11 +18,9 @@ SEEDED = Sampling(seed=7, temperature=0.8, top_p=0.95)
 PENALISED = Sampling(seed=7, temperature=0.9, repetition_penalty=1.1, frequency_penalty=0.2)
 
 
-def runs(pipeline: FragilePipeline, records: list[OpenSession], monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
+def runs(pipeline: FragilePipeline, records: list[OpenSession]) -> list[list[int]]:
     """The answers without guesses."""
-    with monkeypatch.context() as patch:
-        patch.setattr(PromptLookup, "guess", lambda _: [])
-        return pipeline.run(records)
+    return pipeline.run([replace(record, guesses=False) for record in records])
 
 
 def guessed(pipeline: FragilePipeline) -> list[int]:
@@ -33,7 +33,7 @@ def guessed(pipeline: FragilePipeline) -> list[int]:
 def test_guesses_change_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
     prompt = [(7 * n) % 11 for n in range(60)]
     record = wanted(1, prompt, 60, sampling)
-    answers = runs(without := FragilePipeline(name), [record], monkeypatch)
+    answers = runs(without := FragilePipeline(name), [record])
     # Every token is guessed, mostly wrong.
     monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
     pipeline = FragilePipeline(name)
@@ -43,9 +43,9 @@ def test_guesses_change_no_answer(name: str, sampling: Sampling, monkeypatch: py
     pipeline.assert_free()
 
 
-def test_repeated_text_takes_fewer_steps(monkeypatch: pytest.MonkeyPatch):
+def test_repeated_text_takes_fewer_steps():
     record = wanted(1, list(range(1, 30)), 90, Sampling(seed=0, temperature=0, logit_bias=((5, 100.0),)))
-    answers = runs(without := FragilePipeline("llama"), [record], monkeypatch)
+    answers = runs(without := FragilePipeline("llama"), [record])
     pipeline = FragilePipeline("llama")
     assert pipeline.run([record]) == answers
     assert answers == [[5] * 90]
@@ -54,7 +54,7 @@ def test_repeated_text_takes_fewer_steps(monkeypatch: pytest.MonkeyPatch):
 
 def test_sessions_that_join_meanwhile_and_losses(monkeypatch: pytest.MonkeyPatch):
     records = [wanted(n, [(n * k) % VOCABULARY for k in range(20 * n)], 20 + 9 * n, GREEDY) for n in range(1, 7)]
-    answers = runs(FragilePipeline("llama"), records, monkeypatch)
+    answers = runs(FragilePipeline("llama"), records)
     monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
     for step in (20, 60, 90):
         pipeline = FragilePipeline("llama", [Loss(step, 1, 2)])

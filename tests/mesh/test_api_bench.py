@@ -35,6 +35,13 @@ async def test_prompt_and_answer_have_the_lengths_asked_for(tmp_path: Path):
         assert told["node_ids"] == list(NODE_IDS)
 
 
+async def test_tokens_are_guessed_only_on_request(tmp_path: Path):
+    async with running(tmp_path) as server:
+        await ask(server, prompt_tokens=10, output_tokens=2)
+        await ask(server, prompt_tokens=10, output_tokens=2, guesses=True)
+        assert [request.guesses for request in server.backend.requests] == [False, True]
+
+
 async def test_prompts_differ_unless_their_seed_is_the_same(tmp_path: Path):
     async with running(tmp_path) as server:
         for seed in (None, None, 1, 1, 2):

@@ -136,6 +136,7 @@ class Answering:
             resumed=attempts.is_interrupted,
             has_grammar=bool(request.grammar),
             shares_caches=request.shares_caches,
+            guesses=request.guesses,
             client=request.client,
         )
         ended = False
