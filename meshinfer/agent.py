@@ -41,7 +41,7 @@ from meshinfer.models.text_cache import TextCache
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, measure_machine
 from meshinfer.serving.machine.mlx_channels import mlx_channels
-from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad
+from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.speed_probe import SpeedProbe, node_probe
 from meshinfer.serving.model_files import right_of_way
 from meshinfer.serving.model_files.cards import ModelCards
@@ -87,8 +87,6 @@ LOOK_AROUND_SECONDS = 2.0
 """Interval for checking this node's model store, transfers and load. A model that the command line pulls is announced after
 this.
 """
-LOAD_STEP = 0.1
-"""Minimum change of the load, as a share of all cores, that is announced. A smaller one does not matter to a planner."""
 LEAVE_SECONDS = 45.0
 """Time limit for loading this node's seats elsewhere and ending its own answers. A second Ctrl-C skips the wait."""
 GOODBYE_SECONDS = 3.0
@@ -431,5 +429,5 @@ async def _look_around(
         if trio.current_time() >= looked_at + LOOK_SECONDS:
             looked_at = trio.current_time()
             load = await trio.to_thread.run_sync(others.look)
-            if abs(load - own_card.card.load) > LOAD_STEP:
+            if is_news(own_card.card, load):
                 own_card.update(load=load)

@@ -85,6 +85,7 @@ RENAMED = {
     "serving.speed_probe": "serving.machine.speed_probe",
     "serving.speed_process": "serving.machine.speed_process",
     "serving.text": "serving.text.model",
+    "agent:LOAD_STEP": "serving.machine.other_programs:LOAD_STEP",
     "serving.text:MAX_FILE_BYTES": "serving.text.files:MAX_FILE_BYTES",
     "serving.text_answer": "serving.text.answer",
     "serving.text_bytes": "serving.text.detokeniser",

@@ -46,6 +46,7 @@ from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
+from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -398,6 +399,7 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:
     from meshinfer.engine.memory_trial import TRIAL_SECONDS, try_memory  # noqa: PLC0415 - after prepare_process
     from meshinfer.engine.speed import measure_speeds  # noqa: PLC0415
 
+    wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
     began = time.monotonic()
     for_kinds = seconds - (TRIAL_SECONDS if memory_bytes else 0.0)
     measured = measure_speeds(list(zip(named, given, strict=True)), platform, for_kinds)

@@ -2,8 +2,8 @@
 
     python -m scripts.bench.prediction [--runs 3] [--only loopback cables]     (namespaces, taps and tc need root)
 
-Agents and runners are real. Each case sets the layers of each node (`layers=node=n`), takes the prediction from the preview
-before the model is placed, and then measures streamed answers:
+Agents and runners are real. Each case sets the layers of each node (`layers=node=n`) and measures streamed answers. All
+predictions for a set of agents are made before the first of its cases:
 
     loopback   1, 2 and 3 stages: the cost of computing and of channels
     cables     three machines (network namespaces) with a cable between each two (`scripts.bench.wires`). The cable from alpha to
@@ -32,37 +32,40 @@ import os
 import platform
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-import httpx
 import platformdirs
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
 
-from mesh import MODEL, local_mesh
+from mesh import HTTP, MODEL, local_mesh
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.serving.machine.other_programs import LOOK_SECONDS
 from meshinfer.serving.text.model import TextModel
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from scripts.bench.wires import Cable, machines
+from scripts.bench.wires import Cable, enter, machines
 
-ROOT = Path(__file__).resolve().parents[2]
 WORDS = "The laptops in the room keep what they know of each other in small cards and measure the way between them. "
 MEASURED_SECONDS = 240.0
 """Time limit for measuring the machines, which have to be idle, and the links."""
 READY_SECONDS = 240.0
+SETTLE_SECONDS = 8.0
+"""After loading: each agent starts its next spare runner, which takes a core for some seconds."""
+CALM_LOAD = 0.11
+"""It does not slow a prediction."""
 CONTEXT = 1024
 NAMES = ("alpha", "beta", "gamma")
 ONE, OTHER = ("alpha", "beta"), ("alpha", "gamma")
@@ -117,7 +120,7 @@ def spread(values: Sequence[float]) -> float:
     return (max(values) - min(values)) / statistics.median(values)
 
 
-# --- the client, which has a process of its own, because it may run in a namespace ------------------
+# --- the client ---------------------------------------------------------------------------------------
 
 
 def new_prompt(words: int) -> str:
@@ -135,9 +138,9 @@ def stream(url: str, words: int, tokens: int) -> Run:
     arrivals: list[float] = []
     usage: dict[str, int] = {}
     begun = time.perf_counter()
-    with httpx.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=READY_SECONDS) as answer:
+    with HTTP.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=READY_SECONDS) as answer:
         if answer.status_code != 200:
-            raise SystemExit(f"{answer.status_code}: {answer.read().decode()[:500]}")
+            raise RuntimeError(f"{answer.status_code}: {answer.read().decode()[:500]}")
         for line in answer.iter_lines():
             if not line.startswith("data: ") or line == "data: [DONE]":
                 continue
@@ -151,38 +154,24 @@ def stream(url: str, words: int, tokens: int) -> Run:
 
 
 def request(method: str, url: str, body: Any, parameters: Any) -> Any:
-    answer = httpx.request(method, url, json=body, params=parameters, timeout=READY_SECONDS)
+    answer = HTTP.request(method, url, json=body, params=parameters, timeout=READY_SECONDS)
     if answer.status_code >= 300:
-        raise SystemExit(f"{method} {url}: {answer.status_code} {answer.text[:1000]}")
+        raise RuntimeError(f"{method} {url}: {answer.status_code} {answer.text[:1000]}")
     return answer.json()
 
 
 class Client:
-    """Sends requests to an agent. `prefix` starts the client in the agent's namespace."""
+    """Sends requests to an agent, from a thread in the agent's namespace if it has one."""
 
-    def __init__(self, url: str, prefix: Sequence[str] = ()) -> None:
-        self.url, self._prefix = url, prefix
+    def __init__(self, url: str, space: str = "") -> None:
+        self.url = url
+        self._thread = ThreadPoolExecutor(1, initializer=lambda: enter(space) if space else None)
 
     def ask(self, method: str, path: str, body: Any = None, **parameters: Any) -> Any:
-        return self._run("request", method, self.url + path, json.dumps(body), json.dumps(parameters))
+        return self._thread.submit(request, method, self.url + path, body, parameters).result()
 
     def stream(self, words: int, tokens: int) -> Run:
-        return Run(**self._run("stream", self.url, str(words), str(tokens)))
-
-    def _run(self, *arguments: str) -> Any:
-        command = [*self._prefix, sys.executable, "-m", "scripts.bench.prediction", "--client", *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=2 * READY_SECONDS, check=False)
-        if done.returncode:
-            raise RuntimeError(f"{arguments}: {done.stderr[-2000:]}")
-        return json.loads(done.stdout.splitlines()[-1])
-
-
-def client_main(arguments: Sequence[str]) -> None:
-    if arguments[0] == "stream":
-        print(json.dumps(asdict(stream(arguments[1], int(arguments[2]), int(arguments[3])))))
-    else:
-        method, url, body, parameters = arguments[1:]
-        print(json.dumps(request(method, url, json.loads(body), json.loads(parameters))))
+        return self._thread.submit(stream, self.url, words, tokens).result()
 
 
 # --- cases ------------------------------------------------------------------------------------------
@@ -251,14 +240,24 @@ def is_free(client: Client) -> bool:
     )
 
 
-def case(name: str, client: Client, layers: dict[str, int], measure: Measure) -> Case:
-    """Place the model with these layers, measure it, delete it, and compare with the prediction."""
-    best = chosen(preview(client, layers, measure))
+def wait_calm(client: Client) -> None:
+    """Wait until no node reports load. The agents share this machine, so each one's work is load for the others."""
+
+    def is_calm() -> bool:
+        return all(node["load"] <= CALM_LOAD for node in client.ask("GET", "/topology")["nodes"].values())
+
+    time.sleep(LOOK_SECONDS)
+    wait_until(is_calm, MEASURED_SECONDS, "no node reports load")
+
+
+def case(name: str, client: Client, best: Any, measure: Measure) -> Case:
+    """Place the model as in this preview, measure it, delete it, and compare with the prediction."""
     told = best["prediction"]
     names = {node_id: node["name"] for node_id, node in client.ask("GET", "/topology")["nodes"].items()}
     instance = client.ask("POST", "/instance", {"placement": best["placement"]})
     path = f"/instance/{instance['instance_id']}"
     wait_until(lambda: client.ask("GET", path)["state"] == "ready", READY_SECONDS, "the instance is ready")
+    time.sleep(SETTLE_SECONDS)
     client.stream(1, 8)  # the first request also starts the tokenizer, for example
     runs = [client.stream(measure.words, measure.output_tokens) for _ in range(measure.runs)]
     load = os.getloadavg()[0]
@@ -299,12 +298,13 @@ def on_loopback(store: Path, measure: Measure) -> Iterator[Case]:
             wait_probed(Client(here.url(name)), name)
         client = Client(here.url(NAMES[0]))
         wait_until(lambda: all_measured(client, len(NAMES)), MEASURED_SECONDS, "machines and links are measured")
+        wait_calm(client)
         told = preview(client, {}, measure)
         print(f"  without constraints: {chosen(told)['reason']}")
         for declined in told["declined"]:
             print(f"  declined: {declined['explanation']}", flush=True)
-        for count in (1, 2, 3):
-            yield case("loopback", client, split(NAMES[:count]), measure)
+        for best in [chosen(preview(client, split(NAMES[:count]), measure)) for count in (1, 2, 3)]:
+            yield case("loopback", client, best, measure)
 
 
 def on_cables(
@@ -317,10 +317,11 @@ def on_cables(
         clients: dict[str, Client] = {}
         for name, space in spaces.items():
             url = stack.enter_context(machine(name, space, homes, store, environment))
-            clients[name] = Client(url, ("ip", "netns", "exec", space))
+            clients[name] = Client(url, space)
             wait_probed(clients[name], name)
         client = clients["alpha"]
         wait_until(lambda: all_measured(client, 3), MEASURED_SECONDS, "machines and links are measured")
+        wait_calm(client)
         yield from with_these_cables(cables, client, measure)
 
 
@@ -333,8 +334,9 @@ def with_these_cables(cables: dict[tuple[str, str], Cable], client: Client, meas
     names = {node_id: node["name"] for node_id, node in client.ask("GET", "/topology")["nodes"].items()}
     picked = {names[seat["node_id"]] for seat in best["placement"]["seats"]}
     by_nodes: dict[frozenset[str], Case] = {}
-    for title, nodes in ((one, ONE), (other, OTHER), (f"{one}; {other}", NAMES)):
-        by_nodes[frozenset(nodes)] = told = case(title, client, split(nodes), measure)
+    plans = {nodes: chosen(preview(client, split(nodes), measure)) for nodes in (ONE, OTHER, NAMES)}
+    for title, (nodes, plan) in zip((one, other, f"{one}; {other}"), plans.items(), strict=True):
+        by_nodes[frozenset(nodes)] = told = case(title, client, plan, measure)
         yield told
     seconds = {", ".join(sorted(nodes)): round(told.request_seconds, 2) for nodes, told in by_nodes.items()}
     quickest = min(by_nodes, key=lambda nodes: by_nodes[nodes].request_seconds)
@@ -385,12 +387,10 @@ def prompt_tokens(store: Path, words: int) -> int:
 
 
 def main() -> None:
-    if sys.argv[1:2] == ["--client"]:
-        client_main(sys.argv[2:])
-        return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", default=["loopback", "cables"], choices=["loopback", "cables"])
     parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--cables", type=int, default=len(CABLES), help="number of sets of cables")
     parser.add_argument(
         "--words", type=int, default=10, help="number of sentences in the prompt, with some 20 tokens each"
     )
@@ -410,7 +410,7 @@ def main() -> None:
         sources = [on_loopback(store, measure)] if "loopback" in options.only else []
         if "cables" in options.only and os.geteuid() == 0 and shutil.which("tc"):
             code = new_join_code().reveal()
-            sources += [on_cables(store, Path(homes), code, cables, measure) for cables in CABLES]
+            sources += [on_cables(store, Path(homes), code, cables, measure) for cables in CABLES[: options.cables]]
         for source in sources:
             try:
                 for each in source:

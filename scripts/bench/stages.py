@@ -39,11 +39,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
 from mesh import MODEL, PLACE_SECONDS, LocalMesh, get, local_mesh, wait_until
 
 from scripts.bench import tensor
+from scripts.bench.prediction import SETTLE_SECONDS, Client, wait_calm
 
 PROMPT_TOKENS, ANSWER_TOKENS = 128, 40
 CONTEXT = 512
-SETTLE_SECONDS = 8.0
-"""After loading: each agent starts its next spare runner, which takes a core for some seconds."""
 NAMES = ("alpha", "beta", "gamma")
 
 
@@ -88,7 +87,7 @@ def main() -> None:
             local_mesh(Path(homes), tried.store, (), "--memory", tried.memory) as mesh,
         ):
             start(mesh)
-            time.sleep(tensor.SETTLING_SECONDS)
+            wait_calm(Client(mesh.url(NAMES[0])))
             for stages in wanted:
                 predict(mesh, tried, stages, measured[stages])
             for number in range(options.rounds):

@@ -29,7 +29,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
-from scripts.bench.prediction import Client, wait_until
+from scripts.bench.prediction import SETTLE_SECONDS, Client, wait_until
 from scripts.bench.wires import Cable, Pair, machines
 
 MODEL = "bench/large"
@@ -100,7 +100,7 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
             more = ("--name", name, "--memory", "3GiB", "--context", str(CONTEXT), "--concurrency", "1", "--trust-lan")
             running = agent_process.start(home, *more, prefix=prefix, environment=environment)
             stack.enter_context(agent_process.ending(running.process))
-            clients.append(Client(running.url, prefix[:4]))
+            clients.append(Client(running.url, space))
             # One after the other: a start disturbs the other agent's speed probe, since they share memory and caches.
             wait_until(lambda: is_measured(clients[-1], len(clients)), PATIENCE, f"{name} is measured")
         client = clients[0]
@@ -148,6 +148,7 @@ def run(client: Client, preview: Any) -> tuple[float, float]:
     instance = client.ask("POST", "/instance", {"placement": preview["placement"]})
     path = f"/instance/{instance['instance_id']}"
     wait_until(lambda: client.ask("GET", path)["state"] == "ready", PATIENCE, "the instance is ready")
+    time.sleep(SETTLE_SECONDS)
     for tokens in (4, ANSWER_TOKENS):  # the first one warms up
         lengths = {"prompt_tokens": PROMPT_TOKENS, "output_tokens": tokens}
         body = {"model": MODEL, **lengths}

@@ -7,7 +7,15 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from meshinfer.serving.machine.other_programs import CpuSeconds, OthersLoad, others_share, read_cpu_seconds
+from meshinfer.serving.machine.other_programs import (
+    CpuSeconds,
+    OthersLoad,
+    is_news,
+    others_share,
+    read_cpu_seconds,
+    wait_for_calm,
+)
+from meshinfer.testing.cards import node_card
 
 START = CpuSeconds(all=100.0, own=10.0, possible=1000.0)
 
@@ -51,3 +59,18 @@ def test_only_cores_that_the_node_may_use_count(monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: allowed)
     seconds = read_cpu_seconds()
     assert seconds.all / seconds.possible == share
+
+
+@pytest.mark.parametrize(
+    ("announced", "load", "expected"), [(0.0, 0.3, True), (0.05, 0.14, False), (0.14, 0.05, True), (0.08, 0.0, False)]
+)
+def test_a_load_is_announced_if_it_differs_much_or_ends_a_slowdown(announced: float, load: float, expected: bool):
+    card = node_card("ada", computes_float32=True, keeps_weights=True, cpu_cores=2, load=announced)
+    assert is_news(card, load) == expected
+
+
+@pytest.mark.parametrize(("busy_seconds", "waited"), [(0.0, 0.25), (1.0, 1.25), (60.0, 5.0)])
+def test_a_probe_waits_a_limited_time_for_other_programs(busy_seconds: float, waited: float):
+    slept: list[float] = []
+    wait_for_calm(5.0, lambda: CpuSeconds(min(sum(slept), busy_seconds), 0.0, sum(slept)), slept.append)
+    assert sum(slept) == waited

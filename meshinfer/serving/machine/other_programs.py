@@ -8,14 +8,25 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 
 import psutil
+
+from meshinfer.base.usable_cores import usable_cores
+from meshinfer.topology.card import NodeCard
 
 LOOK_SECONDS = 10.0
 """Between two measurements. Each lists all of this process's children, which takes 5 ms where 300 processes run."""
 SMOOTHING = 0.5
 """Weight of the newest measurement; one from half a minute ago counts an eighth."""
+LOAD_STEP = 0.1
+"""Minimum change of the load, as a share of all cores, that is announced. A smaller one does not matter to a planner."""
+CALM_CORES = 0.25
+"""The machine is calm while other programs use less than this many cores."""
+CALM_LOOK_SECONDS = 0.25
+"""The system counts CPU time in steps of 10 ms, so a shorter look is too coarse."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,3 +98,20 @@ class OthersLoad:
             self.share += SMOOTHING * (share - self.share)
         self._before = now
         return round(self.share, 2)
+
+
+def is_news(card: NodeCard, load: float) -> bool:
+    """Whether to announce this load. A small fall counts if it changes predictions: they would stay too slow otherwise."""
+    return abs(load - card.load) > LOAD_STEP or replace(card, load=load).slowdown < card.slowdown
+
+
+def wait_for_calm(
+    seconds: float, read: Callable[[], CpuSeconds] = read_cpu_seconds, sleep: Callable[[float], None] = time.sleep
+) -> None:
+    """Sleep until all programs but this process and its children are nearly idle, for at most `seconds`."""
+    now = read()
+    for _ in range(int(seconds / CALM_LOOK_SECONDS)):
+        sleep(CALM_LOOK_SECONDS)
+        before, now = now, read()
+        if (others_share(before, now) or 0.0) * usable_cores() < CALM_CORES:
+            return

@@ -21,7 +21,7 @@ from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 MEASURING_SECONDS = 5.0
 """For all kinds of one probe, once its process has started. Longer gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
-"""For a probe's process to start, measure and answer: 7 s, several times as long on a busy machine."""
+"""For a probe's process to start, wait for a calm machine, measure and answer: 7 to 12 s, several times as long on a busy machine."""
 ENGINE_REVISION = 3
 """Raise it when a change makes the engine much faster: every node then measures its speed again."""
 ENGINE_VARIABLES = ("MESHINFER_KERNELS", "MESHINFER_THREADS", "MESHINFER_BLAS", "OPENBLAS_NUM_THREADS")
