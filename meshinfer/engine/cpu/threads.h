@@ -4,8 +4,8 @@
 // short pieces; then it sleeps. An idle process uses no processor time.
 //
 // Other programs come first. When a thread that took a part does not finish it in the time that parts take, another
-// program has its core, and one thread fewer computes. That thread is tried again after a back-off, which grows from 20 ms to
-// a second while the tries fail.
+// program has its core. If that goes on, one thread fewer computes. That thread is tried again after a back-off, which grows
+// from 20 ms to a second while the tries fail.
 #pragma once
 #include <atomic>
 #include <chrono>
@@ -38,7 +38,7 @@ class Threads {
   void use(int count) {
     std::lock_guard turn(busy_);
     count_ = std::max(1, count);
-    activate(count_), back_off_ = SHORTEST, is_trying_ = false;
+    activate(count_), back_off_ = SHORTEST, is_trying_ = false, owed_until_ = {};
     for (; started_ < count_; ++started_) std::thread([this, me = started_] { serve(me); }).detach();
   }
 
@@ -61,19 +61,23 @@ class Threads {
     const int mine = take();
     const auto finished = Clock::now();
     for (int i = 0; done_.load() != parts; ++i) i < 2000 ? pause() : std::this_thread::yield();
-    const auto usual = (finished - began) / std::max(1, mine);
-    if (Clock::now() - finished < 3 * usual + LATE) {
+    const auto usual = (finished - began) / std::max(1, mine), late = Clock::now() - finished - 3 * usual;
+    if (late > Clock::duration{}) owed_until_ = std::max(owed_until_, finished) + late * LOST_SHARE;
+    if (owed_until_ - finished < BURST * LOST_SHARE) {
       if (is_trying_ && ++punctual_ == 500) is_trying_ = false, back_off_ = SHORTEST, next_try_ = finished;
     } else {
       activate(active_ - 1);
-      is_trying_ = false, next_try_ = finished + back_off_, back_off_ = std::min(2 * back_off_, LONGEST);
+      is_trying_ = false, owed_until_ = {}, next_try_ = finished + back_off_, back_off_ = std::min(2 * back_off_, LONGEST);
     }
   }
 
  private:
   using Clock = std::chrono::steady_clock;
   static constexpr std::chrono::milliseconds SHORTEST{20}, LONGEST{1000};
-  static constexpr auto LATE = std::chrono::milliseconds(1);  // less than another program's time slice
+  // Waiting for late threads may take 1 / LOST_SHARE of the time, and BURST at once (a leaky bucket). The agent and a client
+  // take a core for a millisecond or two after each token; a program that computes takes half of it, in slices of 3 ms.
+  static constexpr int LOST_SHARE = 5;
+  static constexpr auto BURST = std::chrono::milliseconds(8);
   static constexpr auto WATCH = std::chrono::microseconds(50);  // longer saves wake-ups and costs processor time
 
   void activate(int threads) { active_ = threads, active_.notify_all(); }
@@ -108,6 +112,7 @@ class Threads {
   int started_ = 1;
   const std::function<void(int)>* work_ = nullptr;
   std::mutex busy_;  // guards what follows up to `round_`
+  Clock::time_point owed_until_{};  // when the bucket is empty again
   Clock::time_point next_try_{};
   std::chrono::milliseconds back_off_ = SHORTEST;
   bool is_trying_ = false;  // a thread was added
