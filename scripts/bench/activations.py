@@ -23,7 +23,7 @@ from meshinfer.testing.agent_group import MODEL
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, pulled, split, wait_until
-from scripts.bench.tensor import TEMPERATURE, shown
+from scripts.bench.tensor import shown
 from scripts.bench.wires import Cable, machines
 
 PATIENCE = 60.0
@@ -44,7 +44,7 @@ def main() -> None:
         homes = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         spaces = stack.enter_context(machines(ONE, {ONE: Cable(options.rate, burst="1600b")}))
         clients = [
-            Client(stack.enter_context(machine(name, space, homes, store, environment)), ("ip", "netns", "exec", space))
+            Client(stack.enter_context(machine(name, space, homes, store, environment)), space)
             for name, space in spaces.items()
         ]
         client = clients[0]
@@ -70,7 +70,7 @@ def run(client: Client, encoding: str, prompt: int, answer: int) -> list[tuple[f
 
     def times(prompt_tokens: int, output_tokens: int) -> Any:
         lengths = {"prompt_tokens": prompt_tokens, "output_tokens": output_tokens}
-        body = {"model": MODEL, "temperature": TEMPERATURE, **lengths}
+        body = {"model": MODEL, **lengths}
         return client.ask("POST", "/bench/completions", body)["token_seconds"]
 
     times(8, 4)  # warms up

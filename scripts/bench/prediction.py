@@ -35,7 +35,6 @@ import statistics
 import sys
 import tempfile
 import time
-import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -53,12 +52,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.wires import Cable, enter, machines
 
-WORDS = "The laptops in the room keep what they know of each other in small cards and measure the way between them. "
 MEASURED_SECONDS = 240.0
 """Time limit for measuring the machines, which have to be idle, and the links."""
 READY_SECONDS = 240.0
@@ -83,8 +80,6 @@ tokens waits for the delay twice: 0.3 s in all for 5 ms, 1.9 s for 30 ms. So gam
 class Run:
     ttft_seconds: float
     tpot_seconds: float
-    prompt_tokens: int
-    output_tokens: int
 
 
 @dataclass(frozen=True)
@@ -123,34 +118,13 @@ def spread(values: Sequence[float]) -> float:
 # --- the client ---------------------------------------------------------------------------------------
 
 
-def new_prompt(words: int) -> str:
-    """A prompt that no cache has. The number of tokens is always the same, because each digit is one."""
-    return f"{uuid.uuid4().int % 10**20:020d} " + WORDS * words
-
-
-def stream(url: str, words: int, tokens: int) -> Run:
+def stream(url: str, prompt_tokens: int, output_tokens: int) -> Run:
     """Measure one streamed answer to a new prompt."""
-    prompt = new_prompt(words)
-    body = {
-        "model": MODEL, "messages": [{"role": "user", "content": prompt}], "max_tokens": tokens, "temperature": 0,
-        "stream": True, "stream_options": {"include_usage": True},
-    }  # fmt: skip
-    arrivals: list[float] = []
-    usage: dict[str, int] = {}
-    begun = time.perf_counter()
-    with HTTP.stream("POST", f"{url}/v1/chat/completions", json=body, timeout=READY_SECONDS) as answer:
-        if answer.status_code != 200:
-            raise RuntimeError(f"{answer.status_code}: {answer.read().decode()[:500]}")
-        for line in answer.iter_lines():
-            if not line.startswith("data: ") or line == "data: [DONE]":
-                continue
-            told = json.loads(line[6:])
-            usage = told.get("usage") or usage
-            if any((choice.get("delta") or {}).get("content") for choice in told["choices"]):
-                arrivals.append(time.perf_counter())
-    # Use the server's count: a token that is half a character arrives with the next one.
-    count = usage["completion_tokens"]
-    return Run(arrivals[0] - begun, (arrivals[-1] - arrivals[0]) / max(1, count - 1), usage["prompt_tokens"], count)
+    body = {"model": MODEL, "prompt_tokens": prompt_tokens, "output_tokens": output_tokens, "stream": True}
+    with HTTP.stream("POST", f"{url}/bench/completions", json=body, timeout=READY_SECONDS) as answer:
+        *_, last = (line for line in answer.raise_for_status().iter_lines() if line.startswith("data: {"))
+    times = json.loads(last.removeprefix("data: "))["token_seconds"]
+    return Run(times[0], (times[-1] - times[0]) / (output_tokens - 1))
 
 
 def request(method: str, url: str, body: Any, parameters: Any) -> Any:
@@ -170,8 +144,8 @@ class Client:
     def ask(self, method: str, path: str, body: Any = None, **parameters: Any) -> Any:
         return self._thread.submit(request, method, self.url + path, body, parameters).result()
 
-    def stream(self, words: int, tokens: int) -> Run:
-        return self._thread.submit(stream, self.url, words, tokens).result()
+    def stream(self, prompt_tokens: int, output_tokens: int) -> Run:
+        return self._thread.submit(stream, self.url, prompt_tokens, output_tokens).result()
 
 
 # --- cases ------------------------------------------------------------------------------------------
@@ -203,7 +177,6 @@ class Measure:
     """The requests of each case."""
 
     runs: int
-    words: int
     prompt_tokens: int
     output_tokens: int
 
@@ -258,14 +231,11 @@ def case(name: str, client: Client, best: Any, measure: Measure) -> Case:
     path = f"/instance/{instance['instance_id']}"
     wait_until(lambda: client.ask("GET", path)["state"] == "ready", READY_SECONDS, "the instance is ready")
     time.sleep(SETTLE_SECONDS)
-    client.stream(1, 8)  # the first request also starts the tokenizer, for example
-    runs = [client.stream(measure.words, measure.output_tokens) for _ in range(measure.runs)]
+    client.stream(8, 8)  # the first request also starts the tokenizer, for example
+    runs = [client.stream(measure.prompt_tokens, measure.output_tokens) for _ in range(measure.runs)]
     load = os.getloadavg()[0]
     client.ask("DELETE", path)
     wait_until(lambda: is_free(client), 60, "nothing is placed, and no memory promised")
-    for run in runs:
-        if (run.prompt_tokens, run.output_tokens) != (measure.prompt_tokens, measure.output_tokens):
-            print(f"  other lengths than predicted: {run}", flush=True)
     ttfts, rates = [run.ttft_seconds for run in runs], [1 / run.tpot_seconds for run in runs]
     return Case(
         name=name,
@@ -381,23 +351,16 @@ def row(case: Case) -> str:
     )
 
 
-def prompt_tokens(store: Path, words: int) -> int:
-    """The number of prompt tokens that the API will count."""
-    return len(TextModel.load(store / MODEL).render_chat([{"role": "user", "content": new_prompt(words)}]))
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", default=["loopback", "cables"], choices=["loopback", "cables"])
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--cables", type=int, default=len(CABLES), help="number of sets of cables")
-    parser.add_argument(
-        "--words", type=int, default=10, help="number of sentences in the prompt, with some 20 tokens each"
-    )
+    parser.add_argument("--prompt", type=int, default=256)
     parser.add_argument("--tokens", type=int, default=32)
     options = parser.parse_args()
     store = pulled(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
-    measure = Measure(options.runs, options.words, prompt_tokens(store, options.words), options.tokens)
+    measure = Measure(options.runs, options.prompt, options.tokens)
 
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("meshinfer", "mlx", "mlx-lm"))
     print((__doc__ or "").split("\n\n")[0], "\n")
