@@ -72,6 +72,9 @@ _NOISE_SHARE = 0.05
 NARROW = LayerShape(hidden=128, intermediate=128, heads=2, kv_heads=1, vocabulary=128)
 """The narrowest layers that quantisation in groups of 128 allows."""
 NARROW_LAYERS = (2, 18)
+RUNNER_GRAPHS = 7
+"""A runner's own work for a step (frames, checks, waking threads) takes as long as building the graphs of this many layers: both
+are Python with cold caches. That is 1 ms on a recent processor and 2.5 ms on one of 2017."""
 _LEAST_SHARE_LEFT = 0.1
 """Lower bound for what remains of a layer's time after its overhead is subtracted. With tiny layers, noise could
 otherwise leave zero or less."""
@@ -129,7 +132,7 @@ class _Probe:
         speed = NodeSpeed(
             stream_bytes_per_second=stream,
             flops_per_second=flops,
-            step_overhead_seconds=step_overhead,
+            step_overhead_seconds=step_overhead + RUNNER_GRAPHS * graph,
             sampling_seconds=sampling,
             layer_overhead_seconds=layer_overhead,
             cache_bytes_per_second=cache,

@@ -10,8 +10,11 @@ predictions for a set of agents are made before the first of its cases:
                beta is plain or slow (`tc tbf`), that from alpha to gamma is long (a delay). 2 stages over each of them, and 3
 
 TTFT is the time to the first token of a prompt that no cache has. TPOT is the mean time between the tokens after it. The table
-shows medians, and the range of the runs as a share of the median. Prompts and answers have the predicted lengths. The planner
-uses the speeds that the agents measured at their first start and while they served, as in any mesh.
+shows medians, and the range of the runs as a share of the median. Prompts and answers have the predicted lengths.
+
+Each measurement is compared with two predictions. The agents' own uses the speeds that they measured at their first start, as
+in any mesh. But the speed of a shared machine changes within a minute. So the same probe also runs before each answer, and the
+planner predicts from it: the median of these shows the error of probe and cost model alone.
 
 With each set of cables, the planner also chooses between beta and gamma for the rest of alpha's layers, and the choice is compared
 with both measurements. At last it places the model without any constraint, and the output has the nodes that it leaves out, with
@@ -43,16 +46,29 @@ from pathlib import Path
 from typing import Any
 
 import platformdirs
+import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
 
 from mesh import HTTP, MODEL, local_mesh
 
+from meshinfer.api.placements import placement_from_json
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS
+from meshinfer.serving.machine.speed_book import wanted_kinds
+from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.testing import agent_process
+from meshinfer.testing.cards import node_card
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import KindSpeed
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.wires import Cable, enter, machines
 
@@ -90,12 +106,15 @@ class Case:
     load: float
     is_measured: bool
     predicted_ttft: float
+    """This and `predicted_rate`: from the probes between the runs."""
     measured_ttft: float
     ttft_spread: float
     predicted_rate: float
     measured_rate: float
     rate_spread: float
     output_tokens: int
+    agents_ttft: float
+    agents_rate: float
 
     @property
     def ttft_error(self) -> float:
@@ -179,6 +198,7 @@ class Measure:
     runs: int
     prompt_tokens: int
     output_tokens: int
+    card: ModelCard
 
 
 def wait_probed(client: Client, name: str) -> None:
@@ -223,32 +243,60 @@ def wait_calm(client: Client) -> None:
     wait_until(is_calm, MEASURED_SECONDS, "no node reports load")
 
 
+def probe_and_predict(placement: Any, nodes: Any, measure: Measure) -> Prediction:
+    """Run a speed probe, and predict with its result on all `nodes` (of `/topology`) and with their links."""
+    kinds = wanted_kinds([measure.card], (), arithmetic=Arithmetic.FLOAT32_OVER_STORED)
+    report = trio.run(ask_process, ProbeQuestion(tuple(kinds.items()), 0))
+    speeds = tuple(KindSpeed(each.kind, each.speed) for each in report.kinds)
+    cards = [node_card(node_id, computes_float32=True, keeps_weights=True, speeds=speeds) for node_id in nodes]
+    links = [
+        Link(
+            source,
+            target,
+            2e-6 * link["latency_us"],
+            bandwidth_bytes_per_second=link["bandwidth_gbps"] * 1e9 / 8,
+            channel_rtt_seconds=1e-6 * link["channel_rtt_us"],
+            message_seconds=1e-6 * (link["message_us"] or 0),
+        )
+        for source, node in nodes.items()
+        for target, link in node["links"].items()
+    ]
+    workload = Workload(CONTEXT, 1, measure.prompt_tokens, measure.output_tokens)
+    return predict_placement(placement_from_json(placement), Topology.of(cards, links), measure.card, workload)
+
+
 def case(name: str, client: Client, best: Any, measure: Measure) -> Case:
     """Place the model as in this preview, measure it, delete it, and compare with the prediction."""
     told = best["prediction"]
-    names = {node_id: node["name"] for node_id, node in client.ask("GET", "/topology")["nodes"].items()}
+    nodes = client.ask("GET", "/topology")["nodes"]
     instance = client.ask("POST", "/instance", {"placement": best["placement"]})
     path = f"/instance/{instance['instance_id']}"
     wait_until(lambda: client.ask("GET", path)["state"] == "ready", READY_SECONDS, "the instance is ready")
     time.sleep(SETTLE_SECONDS)
     client.stream(8, 8)  # the first request also starts the tokenizer, for example
-    runs = [client.stream(measure.prompt_tokens, measure.output_tokens) for _ in range(measure.runs)]
+    predictions: list[Prediction] = []
+    runs: list[Run] = []
+    for _ in range(measure.runs):
+        predictions.append(probe_and_predict(best["placement"], nodes, measure))
+        runs.append(client.stream(measure.prompt_tokens, measure.output_tokens))
     load = os.getloadavg()[0]
     client.ask("DELETE", path)
     wait_until(lambda: is_free(client), 60, "nothing is placed, and no memory promised")
     ttfts, rates = [run.ttft_seconds for run in runs], [1 / run.tpot_seconds for run in runs]
     return Case(
         name=name,
-        nodes=tuple(names[seat["node_id"]] for seat in best["placement"]["seats"]),
+        nodes=tuple(nodes[seat["node_id"]]["name"] for seat in best["placement"]["seats"]),
         load=round(load, 2),
         is_measured=told["is_measured"],
-        predicted_ttft=told["ttft_seconds"],
+        predicted_ttft=statistics.median(each.ttft_seconds for each in predictions),
         measured_ttft=statistics.median(ttfts),
         ttft_spread=spread(ttfts),
-        predicted_rate=told["tokens_per_second_alone"],
+        predicted_rate=statistics.median(1 / each.tpot_seconds for each in predictions),
         measured_rate=statistics.median(rates),
         rate_spread=spread(rates),
         output_tokens=measure.output_tokens,
+        agents_ttft=told["ttft_seconds"],
+        agents_rate=told["tokens_per_second_alone"],
     )
 
 
@@ -347,7 +395,8 @@ def row(case: Case) -> str:
         f"| {case.name} | {len(case.nodes)}: {', '.join(case.nodes)} | {case.load:.1f} "
         f"| {case.predicted_ttft:.2f} s | {case.measured_ttft:.2f} s ({case.ttft_spread:.0%}) "
         f"| {case.ttft_error:+.0%} | {case.predicted_rate:.2f} | {case.measured_rate:.2f} ({case.rate_spread:.0%}) "
-        f"| {case.rate_error:+.0%} |" + ("" if case.is_measured else " partly assumed")
+        f"| {case.rate_error:+.0%} | {case.agents_ttft / case.measured_ttft - 1:+.0%}, {case.agents_rate / case.measured_rate - 1:+.0%} |"
+        + ("" if case.is_measured else " partly assumed")
     )
 
 
@@ -357,17 +406,19 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--cables", type=int, default=len(CABLES), help="number of sets of cables")
     parser.add_argument("--prompt", type=int, default=256)
-    parser.add_argument("--tokens", type=int, default=32)
+    parser.add_argument("--tokens", type=int, default=128)
     options = parser.parse_args()
     store = pulled(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
-    measure = Measure(options.runs, options.prompt, options.tokens)
+    info = ModelStore(store).info(ModelId(MODEL))
+    assert info is not None
+    measure = Measure(options.runs, options.prompt, options.tokens, info.card)
 
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("meshinfer", "mlx", "mlx-lm"))
     print((__doc__ or "").split("\n\n")[0], "\n")
     print(f"{platform.machine()}, {os.cpu_count()} cores; Python {platform.python_version()}, {versions}; {MODEL}, "
           f"{measure.prompt_tokens} tokens of prompt, {measure.output_tokens} of answer, {measure.runs} runs\n")  # fmt: skip
     print("| cables | stages | load | TTFT predicted | measured (spread) | error | tokens/s predicted | measured (spread) "
-          "| error |\n|---|---|---|---|---|---|---|---|---|", flush=True)  # fmt: skip
+          "| error | the agents' errors |\n|---|---|---|---|---|---|---|---|---|---|", flush=True)  # fmt: skip
     cases: list[Case] = []
     with tempfile.TemporaryDirectory() as homes:
         sources = [on_loopback(store, measure)] if "loopback" in options.only else []
