@@ -275,7 +275,7 @@ class _RandomStage:
         # With capacity for more tokens, so that no run has to enlarge the arrays.
         shape = (1, self.shape.kv_heads, CONTEXT_TOKENS + 256, self.shape.head_width)
         for entry in self.stage.own_caches(self.cache):
-            keys, values = (mx.full(shape, 0.1, self.dtype) for _ in range(2))
+            keys, values = (mx.zeros(shape, self.dtype) for _ in range(2))
             entry.state = keys, values, mx.array([CONTEXT_TOKENS]), entry.left_padding, CONTEXT_TOKENS
         mx.eval(self.stage.state_arrays(self.cache))
 
@@ -319,7 +319,11 @@ def _stage(
     model.set_dtype(dtype)
     if platform.keeps_weights:
         compute_in_float32(model)
-    _fill(model.model.embed_tokens)
+    # So all activations are 0. Arbitrary weights would drive others into the subnormal range, where Intel's processors take
+    # twice as long as with a trained model.
+    embedding = model.model.embed_tokens
+    embedding.weight = mx.zeros_like(embedding.weight)
+    mx.eval(embedding.weight)
     for layer in model.model.layers[:layers]:
         _fill(layer)
     stage = Stage(model, 0, layers)

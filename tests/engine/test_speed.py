@@ -75,6 +75,13 @@ def test_measured_steps_are_captured_as_in_a_seat(kind: str) -> None:
     assert stage.captured.run(1, mx.array([[0]]), (), stage.cache) is not None
 
 
+@pytest.mark.parametrize("kind", ["q4g64", "q4_1", "mxfp4_gguf"])
+def test_measured_layers_compute_no_subnormal_numbers(kind: str) -> None:
+    stage = _stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
+    (hidden,) = stage.stage(mx.zeros((1, 20), mx.int32), (), stage.cache)
+    assert not hidden.any().item()
+
+
 def test_time_is_shared_among_kinds() -> None:
     """With a clock that advances one second per call, every kind is still measured, with few calls."""
     looks = iter(range(10_000))
