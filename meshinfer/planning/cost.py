@@ -321,7 +321,7 @@ def all_reduces_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> floa
 
 
 SUM_SECONDS = 1e-4
-"""For a sum, the engine has to finish all that it has begun. On a CPU that adds 4 to 6 ms to a step with 44 sums."""
+"""For a sum, the engine has to finish all that it has begun. On a recent CPU that adds 4 to 6 ms to a step with 44 sums."""
 SUM_WITH_GPU_SECONDS = 5e-4
 """The same with a GPU, from which the results have to be fetched, too. It was not measured. Lowering it lets groups of fast GPUs
 be chosen that may be slower than one of them."""

@@ -10,6 +10,7 @@ from collections.abc import Hashable, Sequence
 
 from meshinfer.planning.cost import SUM_WITH_GPU_SECONDS, sum_seconds_of
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import quantise
 from meshinfer.topology.placement import DIRECT, ChannelKind
 
 RING_SECONDS = 6e-5
@@ -34,7 +35,7 @@ def machine_of(node: NodeCard) -> Hashable:
 def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
     """Time of one sum in the engines of these ranks. RDMA counts as a ring, since it was never measured."""
     if channel == DIRECT:
-        return sum_seconds_of(nodes[0].computes_float32)
+        return max(sum_seconds_of(nodes[0].computes_float32), *map(_python_seconds, nodes))
     ranks = Counter(map(machine_of, nodes))
     # A node's slowdown says how much of its cores other programs take. It is rarely exactly 1, which a single core tolerates.
     if any(ranks[machine_of(node)] > node.cpu_cores // max(1.0, node.slowdown - 0.5) for node in nodes):
@@ -42,3 +43,8 @@ def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
     if any(ranks[machine_of(node)] == node.cpu_cores for node in nodes):
         return TIGHT_RING_SECONDS
     return RING_SECONDS if nodes[0].computes_float32 else SUM_WITH_GPU_SECONDS
+
+
+def _python_seconds(node: NodeCard) -> float:
+    """A sum over direct channels runs in Python. It takes as long as building the graph of one layer, which probes measure."""
+    return quantise(min((each.speed.graph_seconds for each in node.speeds), default=0.0))

@@ -121,6 +121,13 @@ def test_quicker_channel_is_chosen_and_the_other_one_shown(more, rtt_seconds: fl
         assert ("NOT ENCRYPTED" in each.reason) == (each.placement.channel == RING)
 
 
+@pytest.mark.parametrize(("graph_seconds", "quicker"), [(1e-4, DIRECT), (6e-4, RING)])
+def test_direct_sums_take_longer_where_python_is_slow(graph_seconds: float, quicker: str):
+    speeds = (replace(STEADY, speed=replace(STEADY.speed, graph_seconds=graph_seconds)),)
+    nodes = mesh(*(replace(ring_card(name, cpu_cores=1), speeds=speeds) for name in ("ada", "bea")), rtt_seconds=2e-5)
+    assert plan(nodes, LARGE, SMALL, Constraints(strategy="tensor")).plans[0].placement.channel == quicker
+
+
 @pytest.mark.parametrize("channel", [DIRECT, RING])
 def test_channel_can_be_forced(channel):
     nodes = mesh(*map(ring_card, ("ada", "bea")))
