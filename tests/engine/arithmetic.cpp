@@ -133,7 +133,7 @@ static void test_products(int every) {
         for (int rows : {1, 7, 75})
           for (int count : {1, 2, 3, 5, 16, 17, 40}) {
             if (tried++ % every) continue;
-            const int columns = 384;
+            const int columns = 5 * group;  // a row ends in the middle of a register
             const Stored w(rows, columns, bits, group, format);
             const std::vector<float> x = normal((size_t)count * columns);
             std::vector<const float*> inputs;
