@@ -150,7 +150,7 @@ class MicroBatches:
 
     @property
     def only(self) -> tuple[int, Sequence[int]] | None:
-        """Session and tokens of the only sequence. None if there is none, or several."""
+        """Session and tokens of the only sequence. None if there is none, if there are several, or if it may not guess."""
         if self.count != 1:
             return None
         if self._prompts:

@@ -59,7 +59,7 @@ def repeat(
         now: wall-clock time.
         timer: the clock that measures. It can be CPU time, which does not depend on other processes.
         least_seconds: it goes on for this long, however steady and however many the runs are.
-        waited: time for which this process's threads have waited for a core. If all runs are disturbed, all count, and
+        waited: mean time for which this process's threads have waited for a core. If all runs are disturbed, all count, and
             the spread is 1.
     """
     begin = now()

@@ -73,8 +73,8 @@ NARROW = LayerShape(hidden=128, intermediate=128, heads=2, kv_heads=1, vocabular
 """The narrowest layers that quantisation in groups of 128 allows."""
 NARROW_LAYERS = (2, 18)
 RUNNER_GRAPHS = 7
-"""A runner's own work for a step (frames, checks, waking threads) takes as long as building the graphs of this many layers: both
-are Python with cold caches. That is 1 ms on a recent processor and 2.5 ms on one of 2017."""
+"""A runner's own work for a step (frames, checks, waking threads) takes as long as building the graphs of this many layers: 1 ms
+on a recent processor, 2.5 ms on one of 2017. The ratio is stable because both depend on the speed of Python."""
 _LEAST_SHARE_LEFT = 0.1
 """Lower bound for what remains of a layer's time after its overhead is subtracted. With tiny layers, noise could
 otherwise leave zero or less."""
@@ -120,8 +120,8 @@ class _Probe:
                 return usual()
 
             self._timer = timer
-            if thread_count() > 1:
-                self._waited = waited_seconds
+            if helpers := thread_count() - 1:
+                self._waited = lambda: waited_seconds() / helpers
 
     def measure(self, seconds: float) -> MeasuredKind:
         end = self._now() + seconds
@@ -319,8 +319,8 @@ def _stage(
     model.set_dtype(dtype)
     if platform.keeps_weights:
         compute_in_float32(model)
-    # So all activations are 0. Arbitrary weights would drive others into the subnormal range, where Intel's processors take
-    # twice as long as with a trained model.
+    # An embedding of zeros keeps all activations at 0. Random ones can become subnormal in these layers, and Intel's
+    # processors then take twice as long as with a trained model.
     embedding = model.model.embed_tokens
     embedding.weight = mx.zeros_like(embedding.weight)
     mx.eval(embedding.weight)

@@ -78,7 +78,7 @@ READY_SECONDS = 240.0
 SETTLE_SECONDS = 8.0
 """After loading: each agent starts its next spare runner, which takes a core for some seconds."""
 CALM_LOAD = 0.11
-"""It does not slow a prediction."""
+"""The highest load for which the planner predicts no slowdown."""
 CONTEXT = 1024
 NAMES = ("alpha", "beta", "gamma")
 ONE, OTHER = ("alpha", "beta"), ("alpha", "gamma")

@@ -166,6 +166,13 @@ def test_an_unsteady_number_of_an_earlier_start_is_measured_again_later() -> Non
     assert "q4g64" in book.due(WANTED, 50 + UNSTEADY_AGAIN_SECONDS)
 
 
+def test_the_faster_of_two_disturbed_measurements_is_kept() -> None:
+    book = SpeedBook("m")
+    for rate in (4e9, 9e9, 5e9):
+        book.measured(SpeedReport((MeasuredKind("q4g64", NodeSpeed(rate, 1e11, 0.0), 1.0, 3),), None, 5.0), 0)
+    assert book.by_kind["q4g64"].speed.stream_bytes_per_second == 9e9
+
+
 def test_a_less_steady_measurement_changes_nothing() -> None:
     book = SpeedBook("m")
     book.measured(report("q4g64", spread=0.2), 0)

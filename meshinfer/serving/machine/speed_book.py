@@ -4,8 +4,7 @@ Measurements belong to a *fingerprint*: machine, engine versions and power sourc
 so that neither unplugging a laptop nor a restart repeats them. A kind of weights is due
 
 - when it is wanted and has no number under the present fingerprint;
-- ten minutes after an unsteady measurement (a busy machine), or after a start that finds one, a few times; the steadier
-  one is kept;
+- when its number is unsteady (a busy machine): every ten minutes, a few times after each start; the best one is kept;
 - after a failed probe, with a growing back-off.
 """
 
@@ -152,7 +151,7 @@ class SpeedBook:
         for new in report.kinds:
             tries = self._tries.setdefault(new.kind, _Tries())
             tries.count, tries.not_before = tries.count + 1, now + UNSTEADY_AGAIN_SECONDS
-            if (old := kinds.get(new.kind)) is None or new.spread < old.spread:
+            if (old := kinds.get(new.kind)) is None or _quality(new) > _quality(old):
                 # The newest comes last; if there are too many, the oldest are dropped.
                 kinds.pop(new.kind, None)
                 kinds[new.kind] = new
@@ -180,3 +179,8 @@ class SpeedBook:
     def speeds(self, applied: Callable[[str, NodeSpeed], NodeSpeed]) -> tuple[KindSpeed, ...]:
         """The speeds for the node's card, sorted by kind; `applied` corrects a number by what real runs measured."""
         return tuple(KindSpeed(kind, applied(kind, measured.speed)) for kind, measured in sorted(self.by_kind.items()))
+
+
+def _quality(measured: MeasuredKind) -> tuple[float, float]:
+    """The steadier measurement is better. Of two that other programs disturbed, the faster one was disturbed less."""
+    return -measured.spread, measured.speed.stream_bytes_per_second
