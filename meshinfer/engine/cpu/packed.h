@@ -13,7 +13,7 @@ namespace kernels {
 // longer (AVX-512, 115 MB of weights).
 constexpr int AHEAD = 4096, AHEAD_SCALES = 1024;
 
-// COUNT numbers, each in as many neighbouring lanes.
+// COUNT numbers, each repeated in W / COUNT neighbouring lanes.
 template <int COUNT>
 inline Floats spread(const float* numbers) {
   if constexpr (COUNT == 1) return all(*numbers);
