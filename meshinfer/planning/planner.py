@@ -11,8 +11,8 @@ use of memory. Further rules:
 - A node takes part only if that lowers J. Otherwise it is declined, and the preview says how much slower it would be.
 - Of equally fast cuts, those that leave the most memory free win.
 - A running placement stays unless J falls by more than `cost.HYSTERESIS`.
-- A tensor group or a hybrid is chosen only if J falls by more than `cost.HYSTERESIS`: all its nodes wait for the
-  slowest link of the moment, many times per token.
+- A tensor group or a hybrid is chosen only if J falls even when its sums take `SLOWER_SUMS` longer, or by more than
+  `cost.HYSTERESIS`: all its nodes wait for the slowest link of the moment, many times per token.
 - Activations are exact unless the operator allows more. With `auto`, they are encoded only if J falls by more than
   `cost.HYSTERESIS`.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
@@ -30,6 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import fsum
 from typing import get_args
 
 from meshinfer.planning import preview_texts
@@ -67,6 +68,9 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, RING, Placement
 
 __all__ = ["plan", "predict_placement", "seat_memory", "validate_placement"]
+
+SLOWER_SUMS = 0.5
+"""Share by which the sums of a tensor group may take longer than predicted. Links are measured by their median."""
 
 
 def plan(
@@ -287,9 +291,16 @@ def _grouped(problem: Problem) -> list[tuple[Problem, tuple[StageHost, ...], tup
 def _best_first(pipelines: Sequence[Plan], with_groups: Sequence[Plan]) -> list[Plan]:
     """All plans, best first. Those with tensor groups come before the best pipeline only for a clear gain."""
     by_time = sorted(with_groups, key=_seconds)
-    clear = [each for each in by_time if not pipelines or worth_moving(_seconds(pipelines[0]), _seconds(each))]
+    clear = [each for each in by_time if not pipelines or _is_clear_gain(pipelines[0], each)]
     others = [*pipelines[1 : MAX_PLANS - len(with_groups)], *(each for each in by_time if each not in clear)]
     return [*clear, *pipelines[:1], *sorted(others, key=_seconds)]
+
+
+def _is_clear_gain(pipeline: Plan, grouped: Plan) -> bool:
+    assert grouped.prediction is not None
+    sums = grouped.prediction.output_tokens * fsum(stage.link_seconds for stage in grouped.prediction.stages)
+    without, with_groups = _seconds(pipeline), _seconds(grouped)
+    return with_groups + SLOWER_SUMS * sums < without or worth_moving(without, with_groups)
 
 
 def _kept(

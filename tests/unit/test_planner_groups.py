@@ -16,7 +16,7 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
-from meshinfer.planning.workload import Constraints
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DIRECT, JACCL, RING
@@ -33,6 +33,20 @@ def test_quicker_strategy_is_chosen_and_the_other_one_shown(rtt_seconds: float, 
     assert {each.placement.strategy for each in preview.plans} == {"tensor", "pipeline"}
     for each in preview.plans:
         assert isinstance(validate_placement(each.placement, mesh(rank_card("ada"), rank_card("bea")), LARGE), Plan)
+
+
+@pytest.mark.parametrize(
+    ("rate_of_bea", "rtt_seconds", "strategy"), [(5.9e9, 0.00002, "tensor"), (10e9, 0.0015, "pipeline")]
+)
+def test_a_small_gain_counts_unless_slower_sums_would_undo_it(rate_of_bea: float, rtt_seconds: float, strategy: str):
+    speeds = (replace(STEADY, speed=replace(STEADY.speed, stream_bytes_per_second=rate_of_bea)),)
+    cards = [rank_card(name, computes_float32=True, keeps_weights=True) for name in ("ada", "bea")]
+    plans = plan(
+        mesh(cards[0], replace(cards[1], speeds=speeds), rtt_seconds=rtt_seconds), LARGE, Workload(1024, 1), ANYTHING
+    ).plans
+    seconds = {each.placement.strategy: each.prediction.objective_seconds for each in reversed(plans)}
+    assert 0.85 < seconds["tensor"] / seconds["pipeline"] < 1
+    assert plans[0].placement.strategy == strategy
 
 
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor", "hybrid"])
