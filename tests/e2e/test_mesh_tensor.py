@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import psutil
@@ -24,6 +27,10 @@ def test_tensor_group_answers_like_one_node_also_when_a_rank_is_lost(tmp_path: P
         placed = mesh.place("beta", 3, strategy="tensor")
         assert {(seat["start"], seat["end"]) for seat in placed["seats"]} == {(0, 30)}
         assert ask(mesh.url("alpha"), FRANCE, TOKENS) == alone
+        bench = [sys.executable, "-m", "meshinfer.cli", "bench", MODEL, "-p8", "-n4", "-r1", "--api", mesh.url("alpha")]
+        shown = subprocess.run(bench, capture_output=True, text=True, check=True).stdout
+        assert re.search(r"on \w+ \+ \w+ \+ \w+ 0–29", shown)
+        assert "pred." in shown
         answer = RunningAnswer(mesh.url("alpha"), FRANCE, TOKENS)
         assert answer.started.wait(120), "no first tokens"
         victim = mesh.names_by_id()[placed["seats"][2]["node_id"]]

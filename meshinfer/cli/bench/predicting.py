@@ -25,6 +25,9 @@ def predicted(agent: Agent, placement: Placement, point: Point) -> tuple[dict[st
         "output_tokens": point.output_tokens,
         "nodes": list(layers),
         "layers": [f"{node_id}={count}" for node_id, count in layers.items()],
+        "strategy": placement["strategy"],
+        "channel": placement["channel"],
+        "activations": placement.get("activations", "exact"),
     }
     for preview in get(agent.url, agent.api_key, "/instance/previews", query)["previews"]:
         candidate = preview.get("placement")

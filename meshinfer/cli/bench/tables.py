@@ -14,6 +14,7 @@ from meshinfer.cli.bench.comparing import Compared
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Measured, Report
 from meshinfer.cli.hints import with_home
+from meshinfer.cli.plan import route
 from meshinfer.cli.terminal import printable
 
 BAR_CELLS = 36
@@ -32,14 +33,12 @@ def report_shown(report: Report, home: Path | None = None) -> RenderableType:
 
 
 def heading(report: Report) -> Text:
-    names = {node.node_id: node.name for node in report.nodes}
-    seats = report.placement["seats"]
-    route = " → ".join(
-        f"{names.get(seat['node_id'], seat['node_id'][-8:])} {seat['start']}–{seat['end'] - 1}" for seat in seats
-    )
+    nodes = {node.node_id: {"name": node.name} for node in report.nodes}
     runs = "1 run" if report.repeats == 1 else f"median of {report.repeats} runs"
     return Text.assemble(
-        (report.model_id, "bold"), f" on {printable(route)}\n", (f"placement {report.placement_id}, {runs}", "dim")
+        (report.model_id, "bold"),
+        f" on {route(report.placement, nodes)}\n",
+        (f"placement {report.placement_id}, {runs}", "dim"),
     )
 
 
