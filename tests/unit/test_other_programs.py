@@ -62,9 +62,10 @@ def test_only_cores_that_the_node_may_use_count(monkeypatch: pytest.MonkeyPatch,
 
 
 @pytest.mark.parametrize(
-    ("announced", "load", "expected"), [(0.0, 0.3, True), (0.05, 0.14, False), (0.14, 0.05, True), (0.08, 0.0, False)]
+    ("announced", "load", "expected"),
+    [(0.0, 0.3, True), (0.1, 0.14, False), (0.11, 0.2, True), (0.14, 0.05, True), (0.08, 0.0, False)],
 )
-def test_a_load_is_announced_if_it_differs_much_or_ends_a_slowdown(announced: float, load: float, expected: bool):
+def test_a_load_is_announced_if_it_differs_much_or_changes_predictions(announced: float, load: float, expected: bool):
     card = node_card("ada", computes_float32=True, keeps_weights=True, cpu_cores=2, load=announced)
     assert is_news(card, load) == expected
 

@@ -101,8 +101,10 @@ class OthersLoad:
 
 
 def is_news(card: NodeCard, load: float) -> bool:
-    """Whether to announce this load. A small fall counts if it changes predictions: they would stay too slow otherwise."""
-    return abs(load - card.load) > LOAD_STEP or replace(card, load=load).slowdown < card.slowdown
+    """Whether to announce this load. Smaller changes count if they change predictions: any fall, and a rise by half a step."""
+    if replace(card, load=load).slowdown != card.slowdown:
+        return load < card.load or load > card.load + LOAD_STEP / 2
+    return abs(load - card.load) > LOAD_STEP
 
 
 def wait_for_calm(
