@@ -17,6 +17,8 @@ STEADY_SPREAD = 0.02
 LEAST_RUNS = 4
 """With fewer runs the spread means nothing."""
 MOST_RUNS = 25
+MOST_TRIES = 4 * MOST_RUNS
+"""Runs with the disturbed ones."""
 DISTURBED_SHARE = 0.05
 """A run is disturbed if its threads have waited for a core for more than this share of its time."""
 
@@ -67,6 +69,12 @@ def repeat(
     longest = now() - begin
     seconds: list[float] = []
     undisturbed: list[tuple[float, float]] = []  # end and duration
+
+    def result() -> Times:
+        if undisturbed:
+            return Times.of([duration for _, duration in undisturbed])
+        return replace(Times.of(seconds or [warm_up]), spread=1.0)
+
     while (before := now()) - begin + longest <= allowed_seconds:
         waited_before = waited()
         seconds.append(_timed(run, timer))
@@ -75,14 +83,13 @@ def repeat(
         if wait > DISTURBED_SHARE * seconds[-1]:
             # A wait is counted when it ends, so it may have lasted through earlier runs.
             undisturbed = [each for each in undisturbed if each[0] <= end - wait]
-            continue
-        undisturbed.append((end, seconds[-1]))
-        times = Times.of([duration for _, duration in undisturbed])
-        if before - begin >= least_seconds and (times.count >= MOST_RUNS or times.spread <= STEADY_SPREAD):
+        else:
+            undisturbed.append((end, seconds[-1]))
+        if before - begin >= least_seconds and (
+            len(undisturbed) >= MOST_RUNS or len(seconds) >= MOST_TRIES or result().spread <= STEADY_SPREAD
+        ):
             break
-    if undisturbed:
-        return Times.of([duration for _, duration in undisturbed])
-    return replace(Times.of(seconds or [warm_up]), spread=1.0)
+    return result()
 
 
 def _timed(run: Callable[[], object], timer: Clock) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.engine.repeat import LEAST_RUNS, MOST_RUNS, STEADY_SPREAD, Times, repeat
+from meshinfer.engine.repeat import LEAST_RUNS, MOST_RUNS, MOST_TRIES, STEADY_SPREAD, Times, repeat
 
 durations = st.lists(st.integers(1, 10_000).map(float), min_size=1, max_size=40)
 """Whole seconds, so that their sums are exact."""
@@ -101,3 +101,7 @@ def test_a_long_wait_counts_for_all_runs_that_it_lasted_through() -> None:
 def test_a_machine_that_is_always_busy_gives_the_greatest_spread() -> None:
     times = shared([2.0], waits=[1.0])
     assert (times.median, times.spread) == (2.0, 1.0)
+
+
+def test_disturbed_runs_end_long_before_the_time_limit() -> None:
+    assert shared([0.001], waits=[1.0]).count == MOST_TRIES
