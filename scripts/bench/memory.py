@@ -62,9 +62,9 @@ def main() -> None:
 
 MODELS: dict[str, Callable[[Path], str]] = {
     "smollm2-135m": lambda _: "smollm2-135m",
-    "llama-8b-4-layers": lambda directory: str(make_in_process(directory, layers=4)),
+    "llama-8b-2-layers": lambda directory: str(make_in_process(directory, layers=2)),
 }
-LAYERS = {"smollm2-135m": 30, "llama-8b-4-layers": 4}
+LAYERS = {"smollm2-135m": 30, "llama-8b-2-layers": 2}
 
 
 def _measure(mesh: LocalMesh, name: str, context: int, sessions: int) -> None:
