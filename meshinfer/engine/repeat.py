@@ -18,7 +18,7 @@ LEAST_RUNS = 4
 """With fewer runs the spread means nothing."""
 MOST_RUNS = 25
 MOST_TRIES = 4 * MOST_RUNS
-"""Runs with the disturbed ones."""
+"""Limit for all runs, the disturbed ones included."""
 DISTURBED_SHARE = 0.05
 """A run is disturbed if its threads have waited for a core for more than this share of its time."""
 

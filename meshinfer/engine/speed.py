@@ -74,7 +74,7 @@ NARROW = LayerShape(hidden=128, intermediate=128, heads=2, kv_heads=1, vocabular
 NARROW_LAYERS = (2, 18)
 RUNNER_GRAPHS = 7
 """A runner's own work for a step (frames, checks, waking threads) takes as long as building the graphs of this many layers: 1 ms
-on a recent processor, 2.5 ms on one of 2017. The ratio is stable because both depend on the speed of Python."""
+on a recent processor, 2.5 ms on one of 2017. Both depend on the speed of Python."""
 _LEAST_SHARE_LEFT = 0.1
 """Lower bound for what remains of a layer's time after its overhead is subtracted. With tiny layers, noise could
 otherwise leave zero or less."""

@@ -239,7 +239,7 @@ def wait_calm(client: Client) -> None:
     def is_calm() -> bool:
         return all(node["load"] <= CALM_LOAD for node in client.ask("GET", "/topology")["nodes"].values())
 
-    time.sleep(LOOK_SECONDS)
+    time.sleep(LOOK_SECONDS)  # until each agent has measured the load again
     wait_until(is_calm, MEASURED_SECONDS, "no node reports load")
 
 

@@ -25,7 +25,7 @@ LONG_SECONDS = 30.0
 FAST_BYTES_PER_SECOND = 50e6
 """Nor if they send at this rate: one connection to the hub is rarely quicker."""
 BACK_OFF_SECONDS = 60.0
-"""After the first try; it doubles with each further one. A try that fails wastes what the hub sends in MEASURE_SECONDS."""
+"""Pause after the first try; it doubles with each further one. A try that fails wastes what the hub sends in MEASURE_SECONDS."""
 _HUB = NodeId("hub")
 
 
@@ -54,7 +54,7 @@ class HubSender:
         self._measured_since = clock(), 0
         self._rate_to_beat = 0.0
         self._not_before, self._back_off = 0.0, BACK_OFF_SECONDS
-        """No try starts before this time, which is infinite while one runs."""
+        """No try starts before this time, which is infinite while one runs and after the last one."""
         self.received_bytes = self._stored_bytes = 0
         self.is_connected = False
         self.state = ""
