@@ -2,7 +2,7 @@
 
     python -m scripts.bench.micro_batches --virtual
     python -m scripts.bench.micro_batches --sessions 6,12 --rounds 3
-    python -m scripts.bench.micro_batches --sessions 1,4 --only "one stage" --skip-prompt
+    python -m scripts.bench.micro_batches --sessions 1,4 --only "one stage" --skip-prompt --model HuggingFaceTB/SmolLM2-135M-Instruct
 
 `--virtual` runs the scheduler in virtual time, with stages that take as long as measured ones. It needs one second, and no
 quiet machine. Otherwise:
@@ -27,7 +27,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, pairwise
+from itertools import chain, pairwise, product
 from pathlib import Path
 from typing import Any, cast
 
@@ -141,7 +141,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sessions", default="6")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="", help="setups whose names contain this")
+    parser.add_argument("--only", nargs="*", default=[""], help="setups whose names contain one of these")
+    parser.add_argument("--model", default=MODEL, help=f"one of {LAYERS} layers")
     parser.add_argument("--skip-prompt", action="store_true", help="do not measure how long others wait for a prompt")
     parser.add_argument("--virtual", action="store_true")
     options = parser.parse_args()
@@ -149,19 +150,20 @@ def main() -> None:
         in_virtual_time()
         return
     os.environ["MESHINFER_THREADS"] = "1"
-    store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
-    pull(MODEL, ModelStore(store), lambda _: None)
-    setups = {name: setup for name, setup in SETUPS.items() if options.only in name}
-    for sessions in map(int, options.sessions.split(",")):
-        pipelines = {
-            name: [Pipeline(store / MODEL, setup, sessions, first_core=copy) for copy in range(setup.copies)]
-            for name, setup in setups.items()
-        }
-        try:
-            measure(pipelines, sessions, options.rounds, reads_prompt=not options.skip_prompt)
-        finally:
-            for pipeline in chain.from_iterable(pipelines.values()):
-                pipeline.close()
+    store = ModelStore(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
+    pull(options.model, store, lambda _: None)
+    model = store.path(options.model)
+    setups = {name: setup for name, setup in SETUPS.items() if any(part in name for part in options.only)}
+    counts = [int(count) for count in options.sessions.split(",")]
+    pipelines = {
+        name: [Pipeline(model, setup, max(counts), first_core=copy) for copy in range(setup.copies)]
+        for name, setup in setups.items()
+    }
+    try:
+        measure(pipelines, counts, options.rounds, reads_prompt=not options.skip_prompt)
+    finally:
+        for pipeline in chain.from_iterable(pipelines.values()):
+            pipeline.close()
 
 
 def in_virtual_time() -> None:
@@ -181,22 +183,26 @@ def in_virtual_time() -> None:
     print(f"| one chunk alone | {CHUNK_TOKENS * SMALL_MODEL.prompt_token_seconds:.2f} s |")
 
 
-def measure(pipelines: dict[str, list[Pipeline]], sessions: int, rounds: int, *, reads_prompt: bool) -> None:
+def measure(pipelines: dict[str, list[Pipeline]], counts: Sequence[int], rounds: int, *, reads_prompt: bool) -> None:
     origins = {name: [cast("TimedOrigin", each.origin()) for each in copies] for name, copies in pipelines.items()}
-    rates: dict[str, list[float]] = {name: [] for name in pipelines}
-    waits: dict[str, list[tuple[float, float]]] = {name: [] for name in pipelines}
+    rows = list(product(counts, pipelines))
+    rates: dict[tuple[int, str], list[float]] = {row: [] for row in rows}
+    waits: dict[tuple[int, str], list[tuple[float, float]]] = {row: [] for row in rows}
     for number in range(rounds + 1):
-        for name, copies in origins.items():
+        for sessions, name in rows:
+            copies = origins[name]
             with ThreadPoolExecutor(len(copies)) as pool:
                 rate = sum(pool.map(partial(together, sessions=sessions), copies))
             if number:  # the first round warms up
-                rates[name].append(rate)
-                if reads_prompt and len(copies) == 1:
-                    waits[name].append(wait_for_prompt(copies[0], sessions))
-    print(f"\n| {sessions} sessions | tokens/s | longest wait during a prompt | one chunk |\n|---|---|---|---|")
-    for name in pipelines:
-        wait, chunk = (f"{_range(times, 2)} s" for times in zip(*waits[name], strict=True)) if waits[name] else ("", "")
-        print(f"| {name} | {_range(rates[name], 1)} | {wait} | {chunk} |", flush=True)
+                rates[sessions, name].append(rate)
+                if reads_prompt and len(copies) == 1 and sessions > 1:
+                    waits[sessions, name].append(wait_for_prompt(copies[0], sessions))
+    print("| sessions | | tokens/s | of the first row, by round | longest wait during a prompt | one chunk |")
+    print("|---|---|---|---|---|---|")
+    for row in rows:
+        ratios = [rate / first for rate, first in zip(rates[row], rates[rows[0]], strict=True)]
+        wait, chunk = (f"{_range(times, 2)} s" for times in zip(*waits[row], strict=True)) if waits[row] else ("", "")
+        print(f"| {row[0]} | {row[1]} | {_range(rates[row], 1)} | {_range(ratios, 2)} | {wait} | {chunk} |", flush=True)
 
 
 def together(origin: TimedOrigin, sessions: int) -> float:
