@@ -17,12 +17,11 @@ import zipfile
 from importlib import metadata
 from pathlib import Path
 
-from meshinfer.engine.cpu.build import ARM_LEVEL, LEVELS, CannotBuild, Target, compile_library
+from meshinfer.engine.cpu.build import LEVELS, CannotBuild, Target, compile_library
 
 ROOT = Path(__file__).parents[1]
 KERNELS = ROOT / "build" / "kernels"
 """build_hook.py takes them from here."""
-PROCESSORS = {"x86_64": tuple(LEVELS), "aarch64": (ARM_LEVEL,)}
 SYSTEM = "manylinux_2_35"
 NEWEST = {b"GLIBC_2": 35, b"GLIBCXX_3.4": 30}
 """What systems of that tag have at least, such as Ubuntu 22.04. MLX's own wheel needs them too."""
@@ -31,7 +30,7 @@ NEWEST = {b"GLIBC_2": 35, b"GLIBCXX_3.4": 30}
 def main() -> None:
     """Compile the kernels, then make the wheel."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--processor", choices=PROCESSORS, default=platform.machine(), help="default: this machine's")
+    parser.add_argument("--processor", choices=LEVELS, default=platform.machine(), help="default: this machine's")
     processor: str = parser.parse_args().processor
     compiler = "g++" if processor == platform.machine() else f"{processor}-linux-gnu-g++"
     if shutil.which(compiler) is None:
@@ -40,7 +39,7 @@ def main() -> None:
     KERNELS.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as scratch:
         mlx = _fetch_mlx(processor, Path(scratch))
-        for level in PROCESSORS[processor]:
+        for level in LEVELS[processor]:
             target = Target(level, mlx)
             print(f"compiling CPU kernels for {level} …", flush=True)
             try:

@@ -17,7 +17,7 @@ import pytest
 from emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
 from test_gguf_types import random_blocks
 
-from meshinfer.engine.cpu.build import ARM_LEVEL, FLAGS, HERE, LEVELS, compiler_options
+from meshinfer.engine.cpu.build import FLAGS, HERE, X86_LEVELS, compiler_options
 
 KINDS = re.findall(r'"(\w+)"', re.search(r"names\[\] = (.*);", (HERE / "blocks.h").read_text())[1])  # type: ignore[index]
 """Types of blocks, in the order of their numbers."""
@@ -25,7 +25,9 @@ COMPILER = shutil.which("g++")
 ARM_COMPILER = "aarch64-linux-gnu-g++"
 EMULATED = {
     "x86-64-v2": ("g++", "qemu-x86_64", "Nehalem"),
-    ARM_LEVEL: (ARM_COMPILER, "qemu-aarch64", "cortex-a53"),
+    "armv8-a": (ARM_COMPILER, "qemu-aarch64", "cortex-a53"),
+    "armv8.2-a-dotprod": (ARM_COMPILER, "qemu-aarch64", "cortex-a76"),
+    "armv8.2-a-i8mm": (ARM_COMPILER, "qemu-aarch64", "max"),
 }
 """Compiler, emulator, and the oldest processor of the level. A missing instruction ends the program there."""
 NEWEST = ("x86-64-v4-vnni", "x86-64-v4", "x86-64-v3-vnni")
@@ -33,7 +35,7 @@ NEWEST = ("x86-64-v4-vnni", "x86-64-v4", "x86-64-v3-vnni")
 
 @pytest.mark.slow
 @pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", X86_LEVELS)
 def test_the_arithmetic_compiles_for_each_level(level: str) -> None:
     headers = ("linear.h", "attention.h", "elementwise.h")
     source = "".join(f'#include "{HERE / header}"\n' for header in headers)

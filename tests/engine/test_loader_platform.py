@@ -20,15 +20,16 @@ import pytest
 
 from meshinfer.engine.cpu import build
 from meshinfer.engine.cpu.build import (
-    LEVELS,
     MLX_DIRECTORY,
     UNITS,
+    X86_LEVELS,
     CannotBuild,
     Target,
     build_library,
     built_library,
     copy_for_wheel,
     levels_for,
+    processor_flags,
     targets,
 )
 
@@ -181,20 +182,34 @@ def test_a_cache_that_cannot_be_written_is_told(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_processor_gets_the_levels_whose_instructions_it_has() -> None:
-    old, common, new = LEVELS["x86-64-v2"], LEVELS["x86-64-v3"], LEVELS["x86-64-v4"]
-    assert levels_for(old | common | new | {"fpu"}) == ["x86-64-v4", "x86-64-v3", "x86-64-v2"]
-    assert levels_for(old | common | {"avx512f"}) == ["x86-64-v3", "x86-64-v2"]
-    assert levels_for(old | {"avx"}) == ["x86-64-v2"]
-    assert levels_for({"fpu"}) == []
-    assert levels_for(old | common | new | {"avx512_vnni"})[:2] == ["x86-64-v4-vnni", "x86-64-v4"]
-    assert levels_for(old | common | {"avx_vnni"})[:2] == ["x86-64-v3-vnni", "x86-64-v3"]
-    assert levels_for(old | {"avx_vnni"}) == ["x86-64-v2"]
+    old, common, new = X86_LEVELS["x86-64-v2"], X86_LEVELS["x86-64-v3"], X86_LEVELS["x86-64-v4"]
+    assert levels_for("x86_64", old | common | new | {"fpu"}) == ["x86-64-v4", "x86-64-v3", "x86-64-v2"]
+    assert levels_for("x86_64", old | common | {"avx512f"}) == ["x86-64-v3", "x86-64-v2"]
+    assert levels_for("x86_64", old | {"avx"}) == ["x86-64-v2"]
+    assert levels_for("x86_64", {"fpu"}) == []
+    assert levels_for("x86_64", old | common | new | {"avx512_vnni"})[:2] == ["x86-64-v4-vnni", "x86-64-v4"]
+    assert levels_for("x86_64", old | common | {"avx_vnni"})[:2] == ["x86-64-v3-vnni", "x86-64-v3"]
+    assert levels_for("x86_64", old | {"avx_vnni"}) == ["x86-64-v2"]
+    assert levels_for("riscv64", old) == []
+
+
+def test_an_arm_processor_gets_the_levels_that_all_its_cores_have() -> None:
+    def levels(*cores: str) -> list[str]:
+        cpuinfo = "".join(f"processor\t: {number}\nFeatures\t: {core}\n\n" for number, core in enumerate(cores))
+        return levels_for("aarch64", processor_flags(cpuinfo))
+
+    raspberry_pi_4 = "fp asimd evtstrm crc32 cpuid"
+    raspberry_pi_5 = f"{raspberry_pi_4} aes pmull sha1 sha2 atomics fphp asimdhp asimdrdm lrcpc dcpop asimddp"
+    assert levels(raspberry_pi_4) == levels() == ["armv8-a"]
+    assert levels(raspberry_pi_5) == ["armv8.2-a-dotprod", "armv8-a"]
+    assert levels(f"{raspberry_pi_5} i8mm bf16") == ["armv8.2-a-i8mm", "armv8.2-a-dotprod", "armv8-a"]
+    assert levels(raspberry_pi_5, raspberry_pi_4) == ["armv8-a"]
 
 
 def test_each_level_has_a_file_of_its_own(kernels: Path) -> None:
     """A cache that moves to an older laptop has nothing that this one would load."""
-    assert len({Target(level, Path("mlx")).path for level in LEVELS}) == len(LEVELS)
-    assert {Target(level, Path("mlx")).path.parent for level in LEVELS} == {kernels}
+    assert len({Target(level, Path("mlx")).path for level in X86_LEVELS}) == len(X86_LEVELS)
+    assert {Target(level, Path("mlx")).path.parent for level in X86_LEVELS} == {kernels}
 
 
 # --- loading --------------------------------------------------------------------------------------

@@ -1,10 +1,9 @@
 """Puts the CPU library for this processor into the user's cache, once: a compiled one from our wheel, or a new one.
 
-There is a library for each of the x86-64 levels, and for two of them another one with VNNI. They are chosen by the flags that
-the kernel reports: those of instructions that the processor has and the system allows. All 64-bit Arm processors have NEON and
-share one library. The name of the result has a digest of everything that it depends on, so a home or cache that moves to an
-older laptop causes a new build there. A new library is first loaded and checked in a process of its own; if that process
-crashes or computes something else than MLX, the next one in `LEVELS` is tried.
+There is a library for each level of x86-64 and Arm processors in `LEVELS`. They are chosen by the flags that the kernel
+reports: those of instructions that the processor has and the system allows. The name of the result has a digest of everything
+that it depends on, so a home or cache that moves to an older laptop causes a new build there. A new library is first loaded and
+checked in a process of its own; if that process crashes or computes something else than MLX, the next one is tried.
 
 `scripts/wheel` and `meshinfer share` make wheels with compiled libraries. An installation from source needs g++.
 """
@@ -41,21 +40,29 @@ MLX_DIRECTORY = b"/directory-of-libmlx.so".ljust(1024, b"_")
 
 _V3 = frozenset({"avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 _V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
-LEVELS = {
+_DOT_PRODUCTS = frozenset({"asimd", "atomics", "asimddp"})
+X86_LEVELS = {
     "x86-64-v4-vnni": _V4 | {"avx512_vnni"},
     "x86-64-v4": _V4,
     "x86-64-v3-vnni": _V3 | {"avx_vnni"},
     "x86-64-v3": _V3,
     "x86-64-v2": frozenset({"sse4_2", "ssse3", "popcnt", "cx16"}),
 }
-"""Levels of the x86-64 psABI, fastest first, with the flags in /proc/cpuinfo that each requires. VNNI multiplies 16-bit integers
-and adds them up in one instruction."""
-VNNI_OPTIONS = {
+"""Levels of the x86-64 psABI. VNNI multiplies 16-bit integers and adds them up in one instruction."""
+ARM_LEVELS = {
+    "armv8.2-a-i8mm": _DOT_PRODUCTS | {"i8mm"},
+    "armv8.2-a-dotprod": _DOT_PRODUCTS,
+    "armv8-a": frozenset[str](),  # every 64-bit Arm processor has NEON
+}
+"""A dot product adds up 16 products of bytes in one instruction, i8mm 32."""
+LEVELS = {"x86_64": X86_LEVELS, "aarch64": ARM_LEVELS}
+"""The levels of each processor family, fastest first, with the flags in /proc/cpuinfo that each requires."""
+EXTENSION_OPTIONS = {
     "x86-64-v4-vnni": ("-march=x86-64-v4", "-mavx512vnni"),
     "x86-64-v3-vnni": ("-march=x86-64-v3", "-mavxvnni"),
+    "armv8.2-a-i8mm": ("-march=armv8.2-a+dotprod+i8mm",),
+    "armv8.2-a-dotprod": ("-march=armv8.2-a+dotprod",),
 }
-ARM_LEVEL = "armv8-a"
-"""Later levels add nothing to float32 arithmetic: dot products and i8mm multiply integers of 8 bits."""
 
 
 class CannotBuild(Exception):
@@ -105,27 +112,28 @@ def targets() -> list[Target]:
     mlx = next((root for root in roots if (root / "lib" / "libmlx.so").exists()), None)
     if mlx is None or not sys.platform.startswith("linux"):
         return []
-    if platform.machine() == "aarch64":
-        return [Target(ARM_LEVEL, mlx)]
-    return [Target(level, mlx) for level in levels_for(_processor_flags())]
+    try:
+        described = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        described = ""
+    return [Target(level, mlx) for level in levels_for(platform.machine(), processor_flags(described))]
 
 
 def compiler_options(level: str) -> tuple[str, ...]:
     """What g++ needs to compile for a level."""
-    return VNNI_OPTIONS.get(level, (f"-march={level}",))
+    return EXTENSION_OPTIONS.get(level, (f"-march={level}",))
 
 
-def levels_for(flags: set[str]) -> list[str]:
-    """Levels that a processor with these flags can run, fastest first."""
-    return [level for level, needed in LEVELS.items() if needed <= flags]
+def levels_for(family: str, flags: set[str]) -> list[str]:
+    """Levels that a processor of this family with these flags can run, fastest first."""
+    return [level for level, needed in LEVELS.get(family, {}).items() if needed <= flags]
 
 
-def _processor_flags() -> set[str]:
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError:
-        return set()
-    return next((set(line.partition(":")[2].split()) for line in lines if line.startswith("flags")), set())
+def processor_flags(cpuinfo: str) -> set[str]:
+    """The flags that all cores have, from the text of /proc/cpuinfo. Arm calls them features."""
+    lines = (line for line in cpuinfo.splitlines() if line.startswith(("flags", "Features")))
+    cores = [set(line.partition(":")[2].split()) for line in lines]
+    return cores[0].intersection(*cores) if cores else set()
 
 
 def built_library() -> Path | None:
@@ -171,9 +179,9 @@ def _build_first_that_works(possible: list[Target], tell: Callable[[str], None])
                 try:
                     compile_library(compiler, target, output)
                 except CannotBuild:
-                    if target.level not in VNNI_OPTIONS:
+                    if target.level not in EXTENSION_OPTIONS:
                         raise
-                    continue  # assemblers from before 2021 do not know all of VNNI
+                    continue  # assemblers from before 2021 do not know all of these instructions
             _set_mlx_directory(output, target.mlx / "lib")
             failure = _check(output)
             if not failure:

@@ -1,8 +1,10 @@
 // Products of many inputs with blocks of GGUF files and with MLX's packed integers of 4 or 8 bits, for prompts.
 //
-// Inputs are rounded to 16 bits, as in decode steps, because SSE, AVX2 and VNNI multiply twice as many integers of that size as
-// float32 at once. A panel has the weights of some rows as pairs of integers. For each scale, a sum of products becomes float32.
+// Inputs are rounded to 16 bits, as in decode steps: SSE, AVX2, VNNI and Arm's dot products then multiply twice as many numbers
+// at once as in float32, and i8mm four times as many. A panel has the weights of some rows as words of two integers, or of four
+// bytes. For each scale, a sum of products becomes float32.
 #pragma once
+#include "rounded.h"
 #include "threads.h"
 #include "weights.h"
 
@@ -13,9 +15,9 @@ class IntegerPanels {
   static constexpr int ROWS = 2 * W;
 
   static bool are_faster(const Weights& w) {
-#if defined(__x86_64__)
+#if defined(__x86_64__) || defined(__ARM_FEATURE_DOTPROD)
     return w.blocks != Blocks::none || w.bits == 4 || w.bits == 8;
-#else  // NEON multiplies as many float32 at once
+#else  // plain NEON multiplies as many float32 at once
     return false;
 #endif
   }
@@ -68,22 +70,27 @@ class IntegerPanels {
   static constexpr int INPUTS = 6, DEPTH = 512;
 #endif
 
+  static constexpr int IN_WORD = IN_BYTES ? 4 : 2;  // columns
+
   struct Panel {
-    alignas(64) uint32_t pairs[DEPTH / 2][ROWS];
+    alignas(64) uint32_t words[DEPTH / IN_WORD][ROWS];
     float scales[DEPTH / 16][ROWS], least[DEPTH / 16][ROWS];
   };
 
   // Some inputs, as the words of a panel are split. They are rounded with one scale for 32 or 64 columns.
   struct Tile {
-    int32_t pairs[INPUTS][DEPTH / 2];
+    int32_t words[INPUTS][DEPTH / 2];
     float scales[INPUTS][DEPTH / 32], sums[INPUTS][DEPTH / 32], half_sums[INPUTS][DEPTH / 16];  // `half_sums`: of 16 columns
 
     // PER: weights in a word.
     template <int PER, int GROUP>
     static void round(Tile& to, int i, const float* inputs, int depth) {
       for (int g = 0; g < depth / GROUP; ++g) {
-        const RoundedInputs<PER, GROUP> rounded(inputs + g * GROUP);
-        std::memcpy(to.pairs[i] + g * GROUP / 2, rounded.pairs, 2 * GROUP);
+        RoundedInputs<PER, GROUP> rounded(inputs + g * GROUP);
+#if defined(__ARM_FEATURE_MATMUL_INT8)  // eight high bytes, then eight low ones
+        for (int k = 0; k < GROUP / 2; k += 4) std::swap(rounded.words[k + 1], rounded.words[k + 2]);
+#endif
+        std::memcpy(to.words[i] + g * GROUP / 2, rounded.words, 2 * GROUP);
         std::memcpy(to.half_sums[i] + g * GROUP / 16, rounded.sums, GROUP / 4);
         to.scales[i][g] = rounded.scale, to.sums[i][g] = 0;
         for (int k = 0; k < GROUP / 16; ++k) to.sums[i][g] += rounded.sums[k];
@@ -138,7 +145,7 @@ class IntegerPanels {
           for (int part = 0; part < PARTS; ++part) {
             LaneWords q[L];
             for (int r = 0; r < L; ++r) q[r] = blocks[r].integers(g, part);
-            split<8, Type::ZERO>(q, first, to.pairs + k / 2 + 16 * g + 2 * L * part);
+            split<8, Type::ZERO>(q, first, to.words + (k + 32 * g + 4 * L * part) / IN_WORD);
           }
       }
   }
@@ -146,6 +153,7 @@ class IntegerPanels {
   template <int BITS>
   static void unpack_packed(const Weights& w, int row, int from, int depth, Panel& to) {
     constexpr int COLUMNS = 32 * W / BITS;  // in a register
+    constexpr int OFFSET = BITS == 8 ? BYTE_OFFSET : 0;
     const int last = w.rows - row - 1;
     const char* const values = w.values + row * w.pitch + (int64_t)from * BITS / 8;
     const char* const end = w.values + w.rows * w.pitch;
@@ -155,15 +163,18 @@ class IntegerPanels {
         Words q[W];
         if (end - at >= (W - 1) * w.pitch + 4 * W) {
           for (int r = 0; r < W; ++r) q[r] = load<Words>(at + r * w.pitch);
-          split<BITS, 0>(q, first, to.pairs + k / 2);
+          split<BITS, OFFSET>(q, first, to.words + k / IN_WORD);
         } else {  // the matrix ends here
           Words copy[W] = {};
           for (int r = 0; r < W && first + r <= last; ++r) std::memcpy(&copy[r], at + r * w.pitch, std::min(COLUMNS, depth - k) * BITS / 8);
-          split<BITS, 0>(copy, first, to.pairs + k / 2);
+          split<BITS, OFFSET>(copy, first, to.words + k / IN_WORD);
         }
       }
     const auto gather = w.format == Format::f32 ? gather_groups<Format::f32> : w.format == Format::f16 ? gather_groups<Format::f16> : gather_groups<Format::bf16>;
     gather(w, w.scales, row, from, depth, to.scales), gather(w, w.biases, row, from, depth, to.least);
+    if constexpr (OFFSET)
+      for (int g = 0; g < depth / std::min(w.group, 64); ++g)
+        for (int r = 0; r < ROWS; ++r) to.least[g][r] += OFFSET * to.scales[g][r];
   }
 
   // The scales or biases of a panel: one for each group, or for 64 columns of a larger one.
@@ -184,17 +195,25 @@ class IntegerPanels {
       for (int r = 0; r < ROWS; r += W) store(to[g] + r, widen<F>(stored[g] + r * SIZE));
   }
 
-  // COUNT words from each of COUNT rows, from the `first` on, become pairs.
+  // COUNT words from each of COUNT rows, from the `first` on, become words of a panel.
   template <int BITS, int ZERO, class V, int COUNT>
   __attribute__((always_inline)) static void split(V (&q)[COUNT], int first, uint32_t (*to)[ROWS]) {
-    using Shorts = VectorOf<uint16_t, 2 * COUNT>::type;
+    using Element = std::conditional_t<IN_BYTES, uint8_t, uint16_t>;
+    using Elements = VectorOf<Element, IN_WORD * COUNT>::type;
+    constexpr int EACH = 32 / IN_WORD / BITS;  // words of the panel that one of `q` gives
     transpose(q);
-#pragma GCC unroll 16
-    for (int i = 0; i < COUNT; ++i)
-      for (uint16_t shift = 0; shift < 16; shift += BITS, ++to) {
-        const Shorts pairs = ((Shorts)q[i] >> shift & (uint16_t)((1 << BITS) - 1)) - (uint16_t)ZERO;
-        std::memcpy(*to + first, &pairs, sizeof pairs);
-      }
+    const auto word = [&](int i) __attribute__((always_inline)) {
+      return (V)(((Elements)q[i / EACH] >> (Element)(i % EACH * BITS) & (Element)((1 << BITS) - 1)) - (Element)ZERO);
+    };
+#pragma GCC unroll 32
+    for (int i = 0; i < COUNT * EACH; i += 2) {
+#if defined(__ARM_FEATURE_MATMUL_INT8)  // a register has eight columns of two rows
+      const V a = vzip1q_u32(word(i), word(i + 1)), b = vzip2q_u32(word(i), word(i + 1));
+#else
+      const V a = word(i), b = word(i + 1);
+#endif
+      std::memcpy(to[i] + first, &a, sizeof a), std::memcpy(to[i + 1] + first, &b, sizeof b);
+    }
   }
 
   // Fetches the weights of the next panel, whose short pieces of rows the processor would not foresee.
@@ -211,25 +230,63 @@ class IntegerPanels {
       __builtin_prefetch(w.scales + i, 0, 2), __builtin_prefetch(w.biases + i, 0, 2);
   }
 
+  // sum[m] = the g-th GROUP of the m-th input times the panel, as integers.
+  template <int GROUP, int M>
+  __attribute__((always_inline)) static void add_up(const Tile& x, const Panel& panel, int g, Ints (&sum)[M][REGISTERS]) {
+#if defined(__ARM_FEATURE_DOTPROD)
+    Ints halves[M][REGISTERS][2] = {};
+#pragma GCC unroll 1  // else GCC loads so far ahead that it keeps sums in memory
+    for (int64_t i = 0, k = (int64_t)g * (GROUP / 4); i < GROUP / 8; ++i, k += 2) {
+      int8x16_t weights[REGISTERS][2];
+      for (int part = 0; part < REGISTERS; ++part)
+        for (int j = 0; j < 2; ++j) weights[part][j] = load<int8x16_t>(panel.words[k + j] + part * W);
+#pragma GCC unroll 6
+      for (int m = 0; m < M; ++m) {
+        const auto eight = load<int8x16_t>(x.words[m] + 2 * k);
+        for (int part = 0; part < REGISTERS; ++part) add_eight(halves[m][part], weights[part], eight);
+      }
+    }
+    for (int m = 0; m < M; ++m)
+      for (int part = 0; part < REGISTERS; ++part) sum[m][part] = joined(halves[m][part]);
+#else
+#pragma GCC unroll 4  // 3 % faster
+    for (int64_t i = 0, k = (int64_t)g * (GROUP / 2); i < GROUP / 2; ++i, ++k) {
+      __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 2)), 0, 2);  // long prompts exceed the second-level cache
+      WidePairs weights[REGISTERS];
+      for (int part = 0; part < REGISTERS; ++part) weights[part] = load<WidePairs>(panel.words[k] + part * W);
+#pragma GCC unroll 12
+      for (int m = 0; m < M; ++m) {
+        Ints both = x.words[m][k] - Ints{};
+        KEEP_IN_REGISTER(both);
+        for (int part = 0; part < REGISTERS; ++part)
+          if constexpr (M > INPUTS / 3) sum[m][part] = add_pairs(sum[m][part], weights[part], (WidePairs)both);
+          else sum[m][part] += add_pairs(weights[part], (WidePairs)both);  // VNNI takes 5 cycles: 4 sums would wait for it
+      }
+    }
+#endif
+  }
+
+  // `add_eight` adds the products of eight columns of four rows with the high and the low bytes of one input.
+  // `joined` gives 256 * high + low for each row.
+#if defined(__ARM_FEATURE_MATMUL_INT8)  // each of the sums has high and low of two rows
+  static void add_eight(Ints (&sums)[2], const int8x16_t (&weights)[2], int8x16_t x) {
+    for (int j = 0; j < 2; ++j) sums[j] = vmmlaq_s32(sums[j], weights[j], x);
+  }
+  static Ints joined(const Ints (&sums)[2]) { return (vuzp1q_s32(sums[0], sums[1]) << 8) + vuzp2q_s32(sums[0], sums[1]); }
+#elif defined(__ARM_FEATURE_DOTPROD)
+  static void add_eight(Ints (&sums)[2], const int8x16_t (&weights)[2], int8x16_t x) {
+    sums[0] = vdotq_laneq_s32(vdotq_laneq_s32(sums[0], weights[0], x, 0), weights[1], x, 2);
+    sums[1] = vdotq_laneq_s32(vdotq_laneq_s32(sums[1], weights[0], x, 1), weights[1], x, 3);
+  }
+  static Ints joined(const Ints (&sums)[2]) { return (sums[0] << 8) + sums[1]; }
+#endif
+
   // total[m] = sum over `depth` columns of the m-th input times the panel, for M inputs.
   template <int GROUP, bool HAS_LEAST, int M>
   __attribute__((noinline)) static void products(const Tile& x, const Panel& panel, int depth, Floats (&total)[INPUTS][REGISTERS]) {
     for (int g = 0; g < depth / GROUP; ++g) {
       Ints sum[M][REGISTERS] = {};
-#pragma GCC unroll 4  // 3 % faster
-      for (int64_t i = 0, k = (int64_t)g * (GROUP / 2); i < GROUP / 2; ++i, ++k) {
-        __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 2)), 0, 2);  // long prompts exceed the second-level cache
-        WidePairs weights[REGISTERS];
-        for (int part = 0; part < REGISTERS; ++part) weights[part] = load<WidePairs>(panel.pairs[k] + part * W);
-#pragma GCC unroll 12
-        for (int m = 0; m < M; ++m) {
-          Ints both = x.pairs[m][k] - Ints{};
-          KEEP_IN_REGISTER(both);
-          for (int part = 0; part < REGISTERS; ++part)
-            if constexpr (M > INPUTS / 3) sum[m][part] = add_pairs(sum[m][part], weights[part], (WidePairs)both);
-            else sum[m][part] += add_pairs(weights[part], (WidePairs)both);  // VNNI takes 5 cycles: 4 sums would wait for it
-        }
-      }
+      add_up<GROUP>(x, panel, g, sum);
       for (int part = 0; part < REGISTERS; ++part) {
         const Floats scales = load(panel.scales[g] + part * W);
         for (int m = 0; m < M; ++m) {

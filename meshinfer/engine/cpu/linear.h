@@ -10,6 +10,7 @@
 #pragma once
 #include <vector>
 
+#include "block_inputs.h"
 #include "integer_panels.h"
 #include "packed.h"
 #include "weights.h"

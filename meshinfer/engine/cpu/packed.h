@@ -1,10 +1,10 @@
 // Products of few inputs with MLX's packed integers of 4 or 8 bits, for decode steps.
 //
-// Inputs are rounded to 16 bits, which changes a result by some 1e-5 of its size (llama.cpp has 8 bits). Integers need two
-// thirds of the instructions of float32: a register of weights is split into pairs, and each pair multiplied and added at once.
+// Inputs are rounded to 16 bits (rounded.h), because integers need two thirds of the instructions of float32, or fewer.
 #pragma once
 #include <vector>
 
+#include "rounded.h"
 #include "weights.h"
 
 namespace kernels {
@@ -25,6 +25,14 @@ inline Floats spread(const float* numbers) {
 #endif
 }
 
+inline Floats lanes_of(Floats numbers, Ints which) {
+#if defined(__aarch64__)  // GCC 12 would move them one by one
+  return (Floats)vqtbl1q_u8((uint8x16_t)numbers, (uint8x16_t)(which * 0x04040404 + 0x03020100));
+#else
+  return __builtin_shuffle(numbers, which);
+#endif
+}
+
 class InputsOfPacked {
  public:
   void prepare(const Weights& w, const float* const* x, int count) {
@@ -42,7 +50,7 @@ class InputsOfPacked {
   template <int BITS>
   static constexpr int COVER = 32 * W / BITS;  // weights in a register
   template <int BITS>
-  static constexpr int PARTS_OF = 16 / BITS;  // registers of 16-bit integers that it is split into
+  static constexpr int PARTS_OF = 16 / BITS;  // registers of inputs that it is multiplied with
 
   // A *step* is as many weights of a register as share a scale, 64 at most: all, half or a quarter of them.
   template <int BITS>
@@ -56,7 +64,7 @@ class InputsOfPacked {
     const int in_register = COVER<BITS> / step_;
     count_ = count, registers_ = (steps_ + in_register - 1) / in_register;
     pitch_ = (steps_ + W - 1) / W * W;
-    levels_.assign((size_t)count * registers_ * PARTS_OF<BITS>, WidePairs{});
+    levels_.assign((size_t)count * registers_ * PARTS_OF<BITS>, Ints{});
     scales_.assign((size_t)count * pitch_, 0.0f), sums_.assign((size_t)count * pitch_, 0.0f);
     if constexpr (LONG_STEP<BITS> > 32) if (step_ == 32) return round<BITS, 32>(x);
     round<BITS, LONG_STEP<BITS>>(x);
@@ -70,7 +78,7 @@ class InputsOfPacked {
         const RoundedInputs<2 * P, STEP> rounded(x[m] + (int64_t)s * STEP);
         int32_t* to = (int32_t*)&levels_[((size_t)m * registers_ + s / IN_REGISTER) * P] + s % IN_REGISTER * (W / IN_REGISTER);
         for (int i = 0; i < STEP / 2; i += P, ++to)
-          for (int part = 0; part < P; ++part) to[part * W] = rounded.pairs[i + part];
+          for (int part = 0; part < P; ++part) to[part * W] = rounded.words[i + part];
         scales_[(size_t)m * pitch_ + s] = rounded.scale;
         for (int i = 0; i < STEP / 16; ++i) sums_[(size_t)m * pitch_ + (s >> shift_)] += rounded.sums[i];
       }
@@ -102,6 +110,7 @@ class InputsOfPacked {
   template <int BITS, Format F, int STEP, int M>
   __attribute__((noinline)) void products(const Weights& w, int rows, int m0, float* out, int64_t stride) const {
     constexpr int P = PARTS_OF<BITS>, SIZE = F == Format::f32 ? 4 : 2, R = 4 / M, IN_REGISTER = COVER<BITS> / STEP;
+    constexpr int OFFSET = BITS == 8 ? BYTE_OFFSET : 0;
     const int groups = w.groups();
     const Ints which = load<Ints>(scale_of_);
     const char *values = w.values, *scales = w.scales, *biases = w.biases;
@@ -109,7 +118,8 @@ class InputsOfPacked {
       Floats total[M][R] = {};
       for (int g = 0; g < groups; g += W)
         for (int r = 0; r < R; ++r) {
-          const Floats bias = widen<F>(biases + (r * groups + g) * SIZE);
+          Floats bias = widen<F>(biases + (r * groups + g) * SIZE);
+          if constexpr (OFFSET) bias += (float)OFFSET * widen<F>(scales + (r * groups + g) * SIZE);
           for (int m = 0; m < M; ++m) total[m][r] += bias * load(&sums_[(size_t)(m0 + m) * pitch_ + g]);
         }
       for (int i = 0, size = R * groups * SIZE, next = std::max(AHEAD_SCALES, size); i < size; i += 64)
@@ -120,25 +130,22 @@ class InputsOfPacked {
         alignas(64) float factors[M][R][W];
         for (int r = 0; r < R; ++r) {
           Floats own = widen<F>(scales + (r * groups + (first >> shift_)) * SIZE);
-          if (shift_) own = __builtin_shuffle(own, which);
+          if (shift_) own = lanes_of(own, which);
           for (int m = 0; m < M; ++m) store(factors[m][r], own * load(&scales_[(size_t)(m0 + m) * pitch_ + first]));
         }
         asm("" : "+m"(factors));  // else GCC shuffles them in registers, which takes longer than loading each
         const int end = std::min(W, steps_ - first);
         for (int i = 0; i < end; i += IN_REGISTER) {
           const char* const at = values + (int64_t)(first + i) * (STEP * BITS / 8);
-          const WidePairs* const x = &levels_[((size_t)m0 * registers_ + (first + i) / IN_REGISTER) * P];
+          const Ints* const x = &levels_[((size_t)m0 * registers_ + (first + i) / IN_REGISTER) * P];
 #pragma GCC unroll 4  // else GCC may keep the sums in memory
           for (int r = 0; r < R; ++r) {
-            __builtin_prefetch(ahead), ahead += 4 * W;
-            const auto q = load<VectorOf<uint16_t, 2 * W>::type>(at + r * w.pitch);
-            WidePairs part[P];
-            for (int p = 0; p < P; ++p) part[p] = (WidePairs)(q >> (uint16_t)(p * BITS) & (uint16_t)((1 << BITS) - 1));
+            if (r * 4 * W % 64 == 0) __builtin_prefetch(ahead);  // once for each cache line
+            ahead += 4 * W;
+            const Unpacked<BITS, OFFSET, W> weights(load<Words>(at + r * w.pitch));
 #pragma GCC unroll 4
             for (int m = 0; m < M; ++m) {
-              const WidePairs* const mine = x + (size_t)m * registers_ * P;
-              Ints added = add_pairs(add_pairs(part[0], mine[0]), part[1], mine[1]);
-              if constexpr (P == 4) added = add_pairs(add_pairs(added, part[2], mine[2]), part[3], mine[3]);
+              const Ints added = weights.times(x + (size_t)m * registers_ * P);
               total[m][r] += __builtin_convertvector(added, Floats) * spread<IN_REGISTER>(factors[m][r] + i);
             }
           }
@@ -153,7 +160,7 @@ class InputsOfPacked {
   int count_ = 0, step_ = 0, steps_ = 0, registers_ = 0, pitch_ = 0;
   int shift_ = 0;             // a scale is that of 2^shift_ steps
   int32_t scale_of_[W] = {};  // for each of W steps: its scale, counted from the first step's
-  std::vector<WidePairs> levels_;
+  std::vector<Ints> levels_;
   std::vector<float> scales_, sums_;  // of the inputs of each step, and of each group of weights
 };
 

@@ -29,6 +29,12 @@ using Ints = VectorOf<int32_t, W>::type;
 using Words = VectorOf<uint32_t, W>::type;
 using Halves = VectorOf<uint16_t, W>::type;
 
+// 8 lanes at most, for blocks of GGUF files: a group of 32 bytes then is one register.
+constexpr int L = W == 4 ? 4 : 8;
+using Lanes = VectorOf<float, L>::type;
+using LaneWords = VectorOf<uint32_t, L>::type;
+using LaneInts = VectorOf<int32_t, L>::type;
+
 template <class V = Floats>
 inline V load(const void* from) {
   V v;

@@ -1,0 +1,161 @@
+// Inputs that are rounded to 16 bits, and their products with integer weights.
+//
+// x86 and plain NEON multiply pairs of 16-bit integers. Arm's dot products and i8mm multiply signed bytes, so an input is
+// 256 * high + low there, and each weight is multiplied with both bytes. That keeps the accuracy of 16 bits.
+#pragma once
+#include <type_traits>
+
+#include "vectors.h"
+#if defined(__AVX512F__) || defined(__AVXVNNI__)
+#include <immintrin.h>
+#endif
+
+namespace kernels {
+
+#if defined(__ARM_FEATURE_DOTPROD)
+constexpr bool IN_BYTES = true;
+#else
+constexpr bool IN_BYTES = false;
+#endif
+
+// This is subtracted from weights that use all 8 bits, so that they fit a signed byte.
+constexpr int BYTE_OFFSET = IN_BYTES ? 128 : 0;
+
+using Pairs = VectorOf<int16_t, 2 * L>::type;
+
+// In each lane a pair of products, added up.
+inline LaneInts add_pairs(Pairs a, Pairs b) {
+#if defined(__AVX2__)
+  return (LaneInts)__builtin_ia32_pmaddwd256(a, b);
+#elif defined(__x86_64__)
+  return (LaneInts)__builtin_ia32_pmaddwd128(a, b);
+#else
+  const int16x8_t x = (int16x8_t)a, y = (int16x8_t)b;
+  return (LaneInts)vpaddq_s32(vmull_s16(vget_low_s16(x), vget_low_s16(y)), vmull_high_s16(x, y));
+#endif
+}
+
+// sum + add_pairs(a, b), which is one instruction with VNNI.
+inline LaneInts add_pairs(LaneInts sum, Pairs a, Pairs b) {
+#if defined(__AVX512VNNI__)
+  return (LaneInts)_mm256_dpwssd_epi32((__m256i)sum, (__m256i)a, (__m256i)b);
+#elif defined(__AVXVNNI__)
+  return (LaneInts)_mm256_dpwssd_avx_epi32((__m256i)sum, (__m256i)a, (__m256i)b);
+#else
+  return sum + add_pairs(a, b);
+#endif
+}
+
+// A whole register, which only with AVX-512 is more than `Pairs`.
+using WidePairs = VectorOf<int16_t, 2 * W>::type;
+#if defined(__AVX512F__)
+inline Ints add_pairs(WidePairs a, WidePairs b) { return (Ints)_mm512_madd_epi16((__m512i)a, (__m512i)b); }
+inline Ints add_pairs(Ints sum, WidePairs a, WidePairs b) {
+#if defined(__AVX512VNNI__)
+  return (Ints)_mm512_dpwssd_epi32((__m512i)sum, (__m512i)a, (__m512i)b);
+#else
+  return sum + add_pairs(a, b);
+#endif
+}
+#endif
+
+// COUNT inputs as integers of 16 bits with a scale. This changes a result by some 1e-5 of its size. (llama.cpp has 8 bits.)
+// PER / 2 words belong to a word of PER weights, in the order in which that is unpacked:
+//
+//            pairs                         bytes
+//   PER = 4  (0 2) (1 3)                   high (0 1 2 3), low (0 1 2 3)
+//   PER = 8  (0 4) (1 5) (2 6) (3 7)       high (0 2 4 6), low (0 2 4 6), high (1 3 5 7), low (1 3 5 7)
+template <int PER, int COUNT>
+struct RoundedInputs {
+  static constexpr int MOST = IN_BYTES ? 256 * 127 + 127 : 32767;
+  int32_t words[COUNT / 2];
+  float scale;    // not a number if one of the inputs is none
+  float sums[4];  // of 16 inputs each
+
+  explicit RoundedInputs(const float* from) {
+    Ints largest{};  // the order of positive floats is that of their bits, and what is no number comes last
+    for (int i = 0; i < COUNT; i += W) {
+      const Ints size = (Ints)load(from + i) & 0x7fffffff;
+      largest = size > largest ? size : largest;
+    }
+    const int32_t bits = largest_lane<W>(largest);
+    float most;
+    std::memcpy(&most, &bits, 4);
+    const float inverse = most > 1e-30f ? MOST / most : 0;  // less becomes 0
+    scale = most / MOST + most * 0;
+    int32_t levels[COUNT];
+    Floats totals[4] = {};
+    for (int i = 0; i < COUNT; i += W) {
+      const Floats rounded = load(from + i) * inverse + 12582912.0f;  // 1.5 * 2^23: the lowest bits become the integer
+      std::memcpy(levels + i, &rounded, sizeof rounded);
+      totals[i / 16] += rounded - 12582912.0f;
+    }
+    const auto all_sums = kernels::sums(totals[0], totals[1], totals[2], totals[3]) * scale;
+    std::memcpy(sums, &all_sums, sizeof sums);
+    for (int i = 0; i < COUNT; i += 8) {
+      const FourInts eight = in_order(load<FourInts>(levels + i), load<FourInts>(levels + i + 4));
+      std::memcpy(words + i / 2, &eight, sizeof eight);
+    }
+  }
+
+ private:
+  using FourInts = VectorOf<int32_t, 4>::type;
+
+  // The words of eight inputs, which are the lower halves of the lanes of `a` and `b`.
+  static FourInts in_order(FourInts a, FourInts b) {
+    if constexpr (IN_BYTES) {
+      using Bytes = VectorOf<uint8_t, 16>::type;
+      const Bytes order = PER == 8 ? Bytes{1, 9, 17, 25, 0, 8, 16, 24, 5, 13, 21, 29, 4, 12, 20, 28}
+                                   : Bytes{1, 5, 9, 13, 0, 4, 8, 12, 17, 21, 25, 29, 16, 20, 24, 28};
+      // A low byte of 128 or more counts as negative, so the high byte is one more.
+      return (FourInts)__builtin_shuffle((Bytes)((a + 128) ^ 128), (Bytes)((b + 128) ^ 128), order);
+    }
+    const FourInts first = PER == 8 ? a : __builtin_shuffle(a, b, FourInts{0, 1, 4, 5});
+    const FourInts second = PER == 8 ? b : __builtin_shuffle(a, b, FourInts{2, 3, 6, 7});
+    return (first & 0xffff) | second << 16;
+  }
+};
+
+// A register of weights of BITS each, less OFFSET. It is unpacked once for its products with several inputs.
+template <int BITS, int OFFSET, int LANES>
+class Unpacked {
+ public:
+  using Sums = VectorOf<int32_t, LANES>::type;
+  static constexpr int P = 16 / BITS;  // registers of inputs: the p-th has the p-th of `RoundedInputs::words` for each lane
+
+  explicit Unpacked(VectorOf<uint32_t, LANES>::type words) {
+    for (int p = 0; p < COUNT; ++p) {
+      const Elements shifted = (Elements)words >> (Element)(p * BITS);
+      parts_[p] = (Part)((p + 1 < COUNT ? shifted & (Element)((1 << BITS) - 1) : shifted) ^ (Element)OFFSET);
+    }
+  }
+
+  // In each lane, the sum of the products of one word's weights.
+  Sums times(const Sums* x) const {
+#if defined(__ARM_FEATURE_DOTPROD)
+    Sums sum{};
+    for (int p = 0; p < COUNT; ++p) sum = vdotq_s32(sum, parts_[p], (Part)x[2 * p]);
+    sum <<= 8;
+    for (int p = 0; p < COUNT; ++p) sum = vdotq_s32(sum, parts_[p], (Part)x[2 * p + 1]);
+    return sum;
+#elif defined(__aarch64__)
+    Sums low = vmull_s16(vget_low_s16(parts_[0]), vget_low_s16((Part)x[0])), high = vmull_high_s16(parts_[0], (Part)x[0]);
+    for (int p = 1; p < P; ++p)
+      low = vmlal_s16(low, vget_low_s16(parts_[p]), vget_low_s16((Part)x[p])), high = vmlal_high_s16(high, parts_[p], (Part)x[p]);
+    return vpaddq_s32(low, high);
+#else
+    Sums sum = add_pairs(parts_[0], (Part)x[0]);
+    for (int p = 1; p < P; ++p) sum = add_pairs(sum, parts_[p], (Part)x[p]);
+    return sum;
+#endif
+  }
+
+ private:
+  using Element = std::conditional_t<IN_BYTES, uint8_t, uint16_t>;
+  using Elements = VectorOf<Element, 4 * LANES / sizeof(Element)>::type;
+  using Part = VectorOf<std::make_signed_t<Element>, 4 * LANES / sizeof(Element)>::type;
+  static constexpr int COUNT = 8 * sizeof(Element) / BITS;
+  Part parts_[COUNT];
+};
+
+}  // namespace kernels
