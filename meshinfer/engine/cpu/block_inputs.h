@@ -12,21 +12,29 @@ namespace kernels {
 class InputsOfBlocks {
  public:
   void prepare(const float* const* x, int count, int columns) {
-    const int groups = columns / 32;
-    count_ = count, groups_ = groups;
-    levels_.resize((size_t)count * groups);
-    for (auto* values : {&scales_, &sums_}) values->resize((size_t)count * groups);
-    for (auto* values : {&half_scales_, &half_sums_}) values->resize((size_t)count * groups * 2);
+    count_ = count, groups_ = columns / 32;
+    pitch_ = (groups_ + 1) / 2 * 2 + W;  // zeros follow each input, because scales are loaded a register at a time
+    const size_t size = (size_t)count * pitch_;
+    levels_.assign(size * 16 / W, Ints{});
+    for (auto* values : {&scales_, &sums_}) values->assign(size, 0.0f);
+    for (auto* values : {&half_scales_, &half_sums_}) values->assign(size * 2, 0.0f);
     for (int m = 0; m < count; ++m)
-      for (int g = 0; g < groups; ++g) {
-        const int64_t index = (int64_t)m * groups + g;
+      for (int g = 0; g < groups_; ++g) {
+        const int64_t index = (int64_t)m * pitch_ + g;
         const RoundedInputs<4, 32> rounded(x[m] + 32 * g);
         scales_[index] = half_scales_[2 * index] = half_scales_[2 * index + 1] = rounded.scale;
         sums_[index] = rounded.sums[0] + rounded.sums[1];
         half_sums_[2 * index] = rounded.sums[0], half_sums_[2 * index + 1] = rounded.sums[1];
-        const int32_t* word = rounded.words;
-        for (auto& [first, second] : levels_[index].parts)
-          for (int i = 0; i < L; ++i) first[i] = *word++, second[i] = *word++;
+        for (int part = 0; part < PARTS; ++part) {
+          const int64_t lane = 8 * index + L * part;
+          const LaneInts a = load<LaneInts>(rounded.words + 2 * L * part), b = load<LaneInts>(rounded.words + 2 * L * part + L);
+          LaneInts even;
+          for (int i = 0; i < L; ++i) even[i] = 2 * i;
+          for (int p = 0; p < 2; ++p) {
+            const LaneInts words = __builtin_shuffle(a, b, even + p);
+            std::memcpy((int32_t*)&levels_[lane / W * 2 + p] + lane % W, &words, sizeof words);
+          }
+        }
       }
   }
 
@@ -34,54 +42,102 @@ class InputsOfBlocks {
   void multiply(Blocks blocks, const char* values, int64_t pitch, int from, int to, float* out, int64_t stride) const {
     with_type(blocks, [&]<class Type>(Type*) {
       for (int row = from; row < to; row += 16) {  // as many as stay in the cache while all inputs are multiplied
-        const int rows = std::min(16, to - row), whole = rows / 2 * 2;
+        const int rows = std::min(16, to - row);
         const char* const at = values + row * pitch;
         float* const first = out + row;
         int m = 0;
-        for (; m + 4 <= count_; m += 4) products<Type, 4, 1>(at, pitch, rows, m, first + m * stride, stride);
-        for (; m < count_; ++m) {
-          products<Type, 1, 2>(at, pitch, whole, m, first + m * stride, stride);
-          products<Type, 1, 1>(at + whole * pitch, pitch, rows - whole, m, first + m * stride + whole, stride);
-        }
+        for (; m + 4 <= count_; m += 4) products<Type, 4, W == 16 ? 2 : 1>(at, pitch, rows, m, first + m * stride, stride);
+        for (; m + 2 <= count_; m += 2) products<Type, 2, 2>(at, pitch, rows, m, first + m * stride, stride);
+        if (m < count_) products<Type, 1, 2>(at, pitch, rows, m, first + m * stride, stride);
       }
     });
   }
 
  private:
-  // 32 inputs, as `Unpacked` takes them.
-  struct alignas(64) Levels {
-    LaneInts parts[PARTS][2];
-  };
-
   // M inputs, from the m0-th on, times some rows, R at once.
   template <class Type, int M, int R>
   __attribute__((noinline)) void products(const char* at, int64_t pitch, int rows, int m0, float* out, int64_t stride) const {
+    static_assert(R <= 2);
     for (int row = 0; row < rows; row += R, at += R * pitch) {
-      Lanes total[M][R] = {};
+      const int next = R == 2 && row + 1 < rows;  // a last row without a partner is computed twice
+      Floats total[M][R] = {};
       const char* ahead = at + std::max<int64_t>(4096, R * pitch);  // fetched in their order in memory
       if constexpr (Type::WEIGHTS == 32) {
         const int large = groups_ / 8 * 8;
-        add_up<Eight<Type>, M, R>(at, pitch, m0, 0, large, total, ahead);
-        add_up<Type, M, R>(at + large * Type::BYTES, pitch, m0, large, groups_, total, ahead);
+        add_up<Eight<Type>, M, R>(at, next * pitch, m0, 0, large, total, ahead);
+        add_up<Last<Type>, M, R>(at + large * Type::BYTES, next * pitch, m0, large, groups_, total, ahead);
       } else {
-        add_up<Type, M, R>(at, pitch, m0, 0, groups_, total, ahead);
+        add_up<Type, M, R>(at, next * pitch, m0, 0, groups_, total, ahead);
       }
-      for (int m = 0; m < M; ++m)
-        for (int r = 0; r < R; ++r) {
-          const auto four = four_lanes<L>(total[m][r]);
-          out[m * stride + row + r] = (four[0] + four[2]) + (four[1] + four[3]);
-        }
+      for (int first = 0; first < M * R; first += 4) {
+        const auto one = [&](int i) { return total[(first + i) / R % M][(first + i) % R]; };
+        const auto four = sums(one(0), one(1), one(2), one(3));
+        for (int i = first; i < std::min(M * R, first + 4); ++i) out[i / R * stride + row + i % R * next] = four[i - first];
+      }
     }
   }
+
+  // Adds the products of groups [from, to) to `total`. `Last`: what is left of a row's small blocks after the last eight.
+#if defined(__AVX512F__)
+  template <class Small>
+  using Last = Two<Small>;
+
+  template <class Type, int M, int R>
+  __attribute__((always_inline)) void add_up(const char* at, int64_t pitch, int m0, int from, int to, Floats (&total)[M][R],
+                                             const char*& ahead) const {
+    constexpr int SCALES = Type::SCALES, GROUPS = Type::WEIGHTS / 32, OF_GROUP = SCALES / 8;
+    const auto wide = [](const float* numbers) { return SCALES == W ? load(numbers) : (Floats)_mm512_zextps256_ps512(_mm256_loadu_ps(numbers)); };
+    const float* const all_scales = (OF_GROUP == 2 ? half_scales_ : scales_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    const float* const all_sums = (OF_GROUP == 2 ? half_sums_ : sums_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    const Ints* const all_levels = &levels_[(size_t)m0 * pitch_];
+    const int64_t apart = pitch_;
+    for (int64_t first = from; first < to; first += GROUPS, at += Type::BYTES) {
+      const auto block = [&](int r) {
+        if constexpr (GROUPS == 2) return Type(at + r * pitch, first + 1 < to);
+        else return Type(at + r * pitch);
+      };
+      const Type blocks[2] = {block(0), block(R - 1)};
+      Floats factors[M][R];
+#pragma GCC unroll 2
+      for (int r = 0; r < R; ++r) {
+        for (int i = 0; i < Type::BYTES; i += 64) __builtin_prefetch(ahead + i);
+        ahead += Type::BYTES;
+        const Floats own = wide(blocks[r].scales);
+        Floats least;
+        if constexpr (Type::ZERO) least = own * -(float)Type::ZERO;
+        else least = wide(blocks[r].least);
+#pragma GCC unroll 4
+        for (int m = 0; m < M; ++m) {
+          factors[m][r] = own * load(all_scales + (m * apart + first) * OF_GROUP);
+          total[m][r] += least * load(all_sums + (m * apart + first) * OF_GROUP);
+        }
+      }
+#pragma GCC unroll 4
+      for (int g = 0; g < GROUPS; g += 2) {
+        const Ints which = Ints{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} / (8 / OF_GROUP) + g * OF_GROUP;
+        const Unpacked<8, 0, W> weights[2] = {Unpacked<8, 0, W>(blocks[0].two_groups(g)), Unpacked<8, 0, W>(blocks[1].two_groups(g))};
+#pragma GCC unroll 4
+        for (int m = 0; m < M; ++m)
+#pragma GCC unroll 2
+          for (int r = 0; r < R; ++r) {
+            const Ints sum = weights[r].times(all_levels + m * apart + first + g);
+            total[m][r] += __builtin_convertvector(sum, Floats) * __builtin_shuffle(factors[m][r], which);
+          }
+      }
+    }
+  }
+#else
+  template <class Small>
+  using Last = Small;
 
   template <class Type, int M, int R>
   void add_up(const char* at, int64_t pitch, int m0, int from, int to, Lanes (&total)[M][R],
               const char*& ahead) const {
     constexpr int SCALES = Type::SCALES, GROUPS = Type::WEIGHTS / 32, OF_GROUP = SCALES / GROUPS;
     constexpr int OFFSET = Type::ZERO == 128 ? BYTE_OFFSET : 0;
-    const float* const all_scales = (OF_GROUP == 2 ? half_scales_ : scales_).data() + (size_t)m0 * groups_ * OF_GROUP;
-    const float* const all_sums = (OF_GROUP == 2 ? half_sums_ : sums_).data() + (size_t)m0 * groups_ * OF_GROUP;
-    const Levels* const all_levels = &levels_[(size_t)m0 * groups_];
+    const float* const all_scales = (OF_GROUP == 2 ? half_scales_ : scales_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    const float* const all_sums = (OF_GROUP == 2 ? half_sums_ : sums_).data() + (size_t)m0 * pitch_ * OF_GROUP;
+    const Ints* const all_levels = &levels_[(size_t)m0 * pitch_ * PARTS * 2];
     Lanes rest[M][R] = {};  // what the smallest values of all scales add; the lanes are added up in the end
     for (int first = from; first < to; first += GROUPS, at += Type::BYTES) {
       const auto blocks = blocks_at<Type, R>([&](int r) { return at + r * pitch; });
@@ -91,8 +147,8 @@ class InputsOfBlocks {
         for (int i = 0; i < Type::BYTES; i += 64) __builtin_prefetch(ahead + i);
         ahead += Type::BYTES;
         for (int m = 0; m < M; ++m) {
-          const float* const x_scales = all_scales + (m * groups_ + first) * OF_GROUP;
-          const float* const x_sums = all_sums + (m * groups_ + first) * OF_GROUP;
+          const float* const x_scales = all_scales + (m * pitch_ + first) * OF_GROUP;
+          const float* const x_sums = all_sums + (m * pitch_ + first) * OF_GROUP;
           if constexpr (SCALES < L) {
             scales[m][r][0] = block.scales[0] * x_scales[0];
             if constexpr (Type::ZERO) rest[m][r][0] += block.scales[0] * x_sums[0];
@@ -117,7 +173,7 @@ class InputsOfBlocks {
             const Unpacked<8, OFFSET, L> weights(blocks[r].integers(g, part));
 #pragma GCC unroll 4
             for (int m = 0; m < M; ++m) {
-              const LaneInts sum = weights.times(all_levels[m * groups_ + first + g].parts[part]);
+              const LaneInts sum = weights.times(all_levels + ((m * pitch_ + first + g) * PARTS + part) * 2);
               total[m][r] += __builtin_convertvector(sum, Lanes) * of_lanes<Type>(scales[m][r], g, part);
             }
           }
@@ -126,9 +182,10 @@ class InputsOfBlocks {
       for (int m = 0; m < M; ++m)
         for (int r = 0; r < R; ++r) total[m][r] += rest[m][r] * (Type::ZERO ? -(float)Type::ZERO : 1.0f);
   }
+#endif
 
-  int count_ = 0, groups_ = 0;
-  std::vector<Levels> levels_;
+  int count_ = 0, groups_ = 0, pitch_ = 0;  // `pitch_`: groups from one input to the next
+  std::vector<Ints> levels_;                // two for each register of weights, as `Unpacked` takes them
   std::vector<float> scales_, sums_, half_scales_, half_sums_;  // of 32 inputs, and of 16
 };
 

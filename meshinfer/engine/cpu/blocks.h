@@ -9,6 +9,9 @@
 #include <utility>
 
 #include "vectors.h"
+#if defined(__AVX512F__)
+#include <immintrin.h>
+#endif
 
 namespace kernels {
 
@@ -33,6 +36,13 @@ inline float half(const char* at) {
 // to[i] = scale * from[i] for `count` bytes.
 template <class Byte>
 inline void scale_bytes(const Byte* from, float scale, float* to, int count) {
+#if defined(__AVX512F__)  // a load of 16 would wait for two stores of 8
+  if (count == W) {
+    const auto bytes = load<__m128i>(from);
+    const auto wide = (Ints)(std::is_signed_v<Byte> ? _mm512_cvtepi8_epi32(bytes) : _mm512_cvtepu8_epi32(bytes));
+    return store(to, __builtin_convertvector(wide, Floats) * scale);
+  }
+#endif
   for (int i = 0; i < count; i += L) {
     LaneInts integers;
 #if defined(__AVX2__)  // GCC 12 would convert byte by byte
@@ -87,9 +97,29 @@ inline LaneWords looked_up(const uint8_t* values, LaneWords indices) {
 #endif
 }
 
+#if defined(__AVX512F__)  // The same for two groups, each in one half of a register.
+inline Words side_by_side(LaneWords a, LaneWords b) { return (Words)_mm512_inserti64x4(_mm512_castsi256_si512((__m256i)a), (__m256i)b, 1); }
+inline Words side_by_side(uint32_t a, uint32_t b) { return Words{a, a, a, a, a, a, a, a, b, b, b, b, b, b, b, b}; }
+inline Words twice(const char* at) { return (Words)_mm512_broadcast_i64x4(load<__m256i>(at)); }
+
+inline Words nibbles(const char* a, const char* b) {
+  const auto both = (Words)_mm512_mask_broadcast_i32x4(_mm512_broadcast_i32x4(load<__m128i>(a)), 0xff00, load<__m128i>(b));
+  return both >> Words{0, 0, 0, 0, 4, 4, 4, 4, 0, 0, 0, 0, 4, 4, 4, 4} & 0x0f0f0f0f;
+}
+
+inline Words looked_up(const uint8_t* values, Words indices) {
+  return (Words)_mm512_shuffle_epi8(_mm512_broadcast_i32x4(load<__m128i>(values)), (__m512i)indices);
+}
+
+// In each of 32 bytes, bit `a` moves to bit `to` for one half, and bit `b` for the other. The other bits have no meaning.
+inline Words moved_bits(const char* at, int a, int b, int to) {
+  return (Words)_mm512_rolv_epi32((__m512i)twice(at), (__m512i)side_by_side((to - a) & 31, (to - b) & 31));
+}
+#endif
+
 // ---- the types ---------------------------------------------------------------------------------------------------
 // A weight is scales[i] * (byte - ZERO), or scales[i] * byte + least[i] if ZERO is 0. A block has SCALES of them, each for as
-// many weights. integers(group, part): L words of the bytes of 32 weights.
+// many weights. integers(group, part): L words of the bytes of 32 weights. With AVX-512, two_groups(g) has those of g and g + 1.
 
 // A scale, in some types the smallest value, in some types fifth bits, then the integers.
 template <int BITS, int ZERO_, bool IS_LOOKED_UP = false>
@@ -107,6 +137,16 @@ struct SmallBlock {
     if constexpr (BITS == 5) return low | fifth_bits(at + HIGH, part);
     return low;
   }
+#if defined(__AVX512F__)
+  static Words two_blocks(const char* a, const char* b) {
+    if constexpr (BITS == 8) return side_by_side(load<LaneWords>(a + LOW), load<LaneWords>(b + LOW)) ^ 0x80808080;
+    const Words low = nibbles(a + LOW, b + LOW);
+    if constexpr (IS_LOOKED_UP) return looked_up(IQ4_VALUES, low);
+    if constexpr (BITS == 4) return low;
+    const uint64_t fifth = load<uint32_t>(a + HIGH) | (uint64_t)load<uint32_t>(b + HIGH) << 32;
+    return (Words)_mm512_mask_add_epi8((__m512i)low, fifth, (__m512i)low, _mm512_set1_epi8(16));
+  }
+#endif
 };
 
 // The scale is a power of two, whose exponent has 8 bits.
@@ -120,6 +160,9 @@ struct MXFP4 {
   }
 
   LaneWords integers(int, int part) const { return looked_up(MXFP4_VALUES, nibbles(at + 1, part)); }
+#if defined(__AVX512F__)
+  static Words two_blocks(const char* a, const char* b) { return looked_up(MXFP4_VALUES, nibbles(a + 1, b + 1)); }
+#endif
 };
 
 // Q4_K and Q5_K: scales and smallest values have 6 bits each.
@@ -141,6 +184,12 @@ struct LargeBlock {
     if constexpr (BITS == 5) return low | (load<LaneWords>(at + HIGH + 4 * L * part) >> g & 0x01010101) << 4;
     return low;
   }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const {
+    const Words low = twice(at + LOW + 16 * g) >> side_by_side(0, 4) & 0x0f0f0f0f;
+    return BITS == 5 ? low | (moved_bits(at + HIGH, g, g + 1, 4) & 0x10101010) : low;
+  }
+#endif
 };
 
 struct Q2K {
@@ -155,6 +204,9 @@ struct Q2K {
   LaneWords integers(int g, int part) const {
     return load<LaneWords>(at + 16 + g / 4 * 32 + 4 * L * part) >> g % 4 * 2 & 0x03030303;
   }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const { return moved_bits(at + 16 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 0) & 0x03030303; }
+#endif
 };
 
 struct Q3K {
@@ -173,6 +225,11 @@ struct Q3K {
     return (load<LaneWords>(at + 32 + g / 4 * 32 + 4 * L * part) >> g % 4 * 2 & 0x03030303) |
            (load<LaneWords>(at + 4 * L * part) >> g & 0x01010101) << 2;
   }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const {
+    return (moved_bits(at + 32 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 0) & 0x03030303) | (moved_bits(at, g, g + 1, 2) & 0x04040404);
+  }
+#endif
 };
 
 struct Q6K {
@@ -188,6 +245,12 @@ struct Q6K {
     return (load<LaneWords>(low + 4 * L * part) >> g % 4 / 2 * 4 & 0x0f0f0f0f) |
            (load<LaneWords>(high + 4 * L * part) >> g % 4 * 2 & 0x03030303) << 4;
   }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const {
+    return (load<Words>(at + g / 4 * 64) >> g % 4 * 2 & 0x0f0f0f0f) |
+           (moved_bits(at + 128 + g / 4 * 32, g % 4 * 2, g % 4 * 2 + 2, 4) & 0x30303030);
+  }
+#endif
 };
 
 struct IQ4XS {
@@ -205,6 +268,9 @@ struct IQ4XS {
   }
 
   LaneWords integers(int g, int part) const { return looked_up(IQ4_VALUES, nibbles(at + 8 + 16 * g, part)); }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const { return looked_up(IQ4_VALUES, nibbles(at + 8 + 16 * g, at + 24 + 16 * g)); }
+#endif
 };
 
 // The first of two numbers in the lower lanes, the second in the higher ones.
@@ -253,25 +319,63 @@ struct Eight {
       for (int i = 0; i < 8; ++i) exponent[i] = (uint8_t)at[i * Small::BYTES];
       const auto bits = exponent < 2 ? (exponent + 1) << 21 : (exponent - 1) << 23;
       std::memcpy(scales, &bits, sizeof bits);
+#if defined(__F16C__)
+    } else if constexpr (!ZERO) {  // scale and smallest value are neighbours: half as many loads
+      LaneInts both = load<LaneInts>(at);
+      [&]<int... I>(std::integer_sequence<int, I...>) {  // each load has the I-th block's word in lane I
+        ((both = __builtin_ia32_pblendd256(both, load<LaneInts>(at + I * (Small::BYTES - 4)), 1 << I)), ...);
+      }(std::integer_sequence<int, 1, 2, 3, 4, 5, 6, 7>());
+      using Shorts = VectorOf<short, 16>::type;
+      const Shorts sorted = __builtin_shuffle((Shorts)both, Shorts{0, 2, 4, 6, 8, 10, 12, 14, 1, 3, 5, 7, 9, 11, 13, 15});
+      widen_eight(load<VectorOf<short, 8>::type>(&sorted), scales), widen_eight(load<VectorOf<short, 8>::type>((const char*)&sorted + 16), least);
+#endif
     } else {
       eight_halves(at, scales);
       if constexpr (!ZERO) eight_halves(at + 2, least);
     }
   }
   LaneWords integers(int g, int part) const { return Small(at + g * Small::BYTES).integers(0, part); }
+#if defined(__AVX512F__)
+  Words two_groups(int g) const { return Small::two_blocks(at + g * Small::BYTES, at + (g + 1) * Small::BYTES); }
+#endif
 
  private:
+#if defined(__F16C__)
+  static void widen_eight(VectorOf<short, 8>::type bits, float* to) {
+    const auto wide = __builtin_ia32_vcvtph2ps256(bits);
+    std::memcpy(to, &wide, sizeof wide);
+  }
+#endif
   static void eight_halves(const char* from, float* to) {
 #if defined(__F16C__)
     VectorOf<short, 8>::type bits;
     for (int i = 0; i < 8; ++i) std::memcpy((char*)&bits + 2 * i, from + i * Small::BYTES, 2);
-    const auto wide = __builtin_ia32_vcvtph2ps256(bits);
-    std::memcpy(to, &wide, sizeof wide);
+    widen_eight(bits, to);
 #else
     for (int i = 0; i < 8; ++i) to[i] = half(from + i * Small::BYTES);
 #endif
   }
 };
+
+#if defined(__AVX512F__)
+// Two small blocks, or the last one of a row, as the beginning of a large one.
+template <class Small>
+struct Two {
+  static constexpr int WEIGHTS = 64, SCALES = 8, ZERO = Small::ZERO, BYTES = 2 * Small::BYTES;
+  const char *first, *second;
+  float scales[8], least[8];
+  Two(const char* blocks, bool has_second) : first(blocks), second(blocks + has_second * Small::BYTES) {
+    const Small a(first), b(second);
+    const Lanes own{a.scales[0], b.scales[0]};
+    std::memcpy(scales, &own, sizeof own);
+    if constexpr (!ZERO) {
+      const Lanes smallest{a.least[0], b.least[0]};
+      std::memcpy(least, &smallest, sizeof smallest);
+    }
+  }
+  Words two_groups(int) const { return Small::two_blocks(first, second); }
+};
+#endif
 
 // Calls `use` with a null pointer of the type's struct.
 template <class Use>
