@@ -28,6 +28,8 @@ def furthest(capacity: NodeCapacity, bounds: Sequence[int]) -> tuple[int, ...]:
     for start, before in enumerate(sums):
         limit = budget + before - (needs.first_bytes if start == 0 else 0)
         whole = sums[last] + needs.last_bytes - (needs.shared_bytes if start == 0 else 0)
+        if bounds[start] == bounds[last] - 1:
+            whole -= needs.spared_bytes
         # The last stage also holds the LM head, so the last position has its own limit.
         ends.append(last if whole <= limit else max(start, bisect_right(sums, limit, start, last) - 1))
     return tuple(ends)

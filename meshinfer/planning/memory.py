@@ -57,7 +57,9 @@ def seat_memory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights,
         cache_bytes=cache + draft_cache,
-        activation_bytes=activation_bytes(card, *terms),
+        activation_bytes=activation_bytes(
+            card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1
+        ),
         overhead_bytes=node.runner_overhead_bytes,
         free_bytes=node.memory_free_bytes,
     )
@@ -117,11 +119,14 @@ def activation_bytes(
     concurrency: int,
     arithmetic: bool | Arithmetic,
     prefill_chunk_tokens: int,
+    *,
+    has_only_last_layer: bool = False,
 ) -> int:
-    """Peak of one prefill step above weights and caches. Equal in every stage.
+    """Peak of one prefill step above weights and caches.
 
     With the CPU kernels it is the larger one of
-    - the arrays of an MLP (`ModelCard.prefill_elements_per_token`),
+    - the arrays of an MLP (`ModelCard.prefill_elements_per_token`). The model's last layer runs no MLP for a prompt: a stage with
+      only this layer holds its input, a normalised copy, keys and values;
     - a second copy of one layer's cache, because a cache grows by copying (`KVCache.step`).
     docs/performance.md compares the whole need with the peaks of runners.
 
@@ -141,7 +146,10 @@ def activation_bytes(
         card.cache_bytes(index, index + 1, context_tokens, concurrency, arithmetic) for index in distinct.values()
     )
     if arithmetic is Arithmetic.FLOAT32_OVER_STORED and card.prefill_elements_per_token:
-        peak = max(card.prefill_elements_per_token * chunk * element, growth)
+        elements = card.prefill_elements_per_token
+        if has_only_last_layer:
+            elements = min(elements, 2 * card.hidden_size + card.layers[-1].kv_elements_per_token)
+        peak = max(elements * chunk * element, growth)
     else:
         inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
         heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
@@ -166,6 +174,8 @@ class RangeNeeds:
     """The part of `last_bytes` that a node with all layers holds only once: the tied embedding."""
     everywhere_bytes: int
     """What every stage holds in addition to its layers, activations included."""
+    spared_bytes: int = 0
+    """The part of `everywhere_bytes` that a stage with only the last layer does not need."""
 
     @classmethod
     def of(
@@ -190,13 +200,15 @@ class RangeNeeds:
                 weights = layer.weights.resident(arithmetic)
                 bytes_of[layer] = _bytes_per_rank((weights,), ranks) + _bytes_per_rank((cache,), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
+        terms = (card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
+        activations = activation_bytes(*terms)
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),
             first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic)),
             last_bytes=card.head.resident(arithmetic) + tied,
             shared_bytes=tied,
-            everywhere_bytes=card.every_stage.resident(arithmetic)
-            + activation_bytes(card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens),
+            everywhere_bytes=card.every_stage.resident(arithmetic) + activations,
+            spared_bytes=activations - activation_bytes(*terms, has_only_last_layer=ranks == 1),
         )
 
     def need(self, start: int, end: int) -> int:
@@ -208,6 +220,8 @@ class RangeNeeds:
             total += self.last_bytes
             if start == 0:
                 total -= self.shared_bytes
+            if start == end - 1:
+                total -= self.spared_bytes
         return total
 
 

@@ -58,3 +58,22 @@ def test_the_counted_memory_is_close_to_the_peak(tmp_path: Path, context: int, s
     # Several sessions are counted with half a block of tokens more, which they need only when others have left.
     peak = mx.get_peak_memory() - before
     assert 0.95 * peak <= counted <= (1.05 if sessions == 1 else 1.1) * peak
+
+
+def test_a_stage_with_only_the_last_layer_is_counted_without_an_mlp(tmp_path: Path) -> None:
+    sizes = {"hidden_size": 384, "intermediate_size": 3072, "num_attention_heads": 6, "num_key_value_heads": 2}
+    directory = write_tiny_llama(tmp_path / "model", layers=2, **sizes)
+    if not prepare_process().keeps_weights:
+        pytest.skip("measured for the CPU kernels only")
+    card = describe_model(directory, ModelId("tiny/llama"))
+    terms = (PREFILL_CHUNK_TOKENS, 1, Arithmetic.FLOAT32_OVER_STORED, PREFILL_CHUNK_TOKENS)
+    counted = activation_bytes(card, *terms, has_only_last_layer=True) + cache_bytes(card, 1, 2, *terms)
+    stage = load_seat(directory, 1, None, computes_float32=True, keeps_weights=True).stage
+
+    before = mx.get_active_memory()
+    mx.reset_peak_memory()
+    cache = stage.make_cache()
+    carried = [mx.ones(spec.shape) for spec in stage.carried_shapes(1, PREFILL_CHUNK_TOKENS)]
+    stage(mx.ones((1, PREFILL_CHUNK_TOKENS), mx.int32), carried, cache)
+    mx.eval(stage.state_arrays(cache))
+    assert mx.get_peak_memory() - before <= 1.05 * counted < activation_bytes(card, *terms) / 2

@@ -66,6 +66,7 @@ def models(draw: st.DrawFn, most_layers: int = 7) -> ModelCard:
     return replace(
         card,
         layers=layers,
+        prefill_elements_per_token=draw(st.sampled_from([0, 5 * card.hidden_size])),
         embedding=draw(tensor_bytes(4)),
         head=draw(tensor_bytes(4)),
         every_stage=draw(st.sampled_from([TensorBytes(), TensorBytes(MIB, MIB // 4, MIB // 2)])),
@@ -81,6 +82,7 @@ def nodes(draw: st.DrawFn, most: int = 5, most_mib: int = 40) -> list[NodeCard]:
             draw(st.integers(0, most_mib)) * MIB,
             runner_overhead_bytes=draw(st.sampled_from([0, MIB, 3 * MIB])),
             computes_float32=draw(st.booleans()),
+            keeps_weights=draw(st.booleans()),
             speeds=draw(st.sampled_from([(), (KindSpeed("q4g64", draw(SPEEDS)),)])),  # half of them unmeasured
         )
         for name in NAMES[:count]

@@ -17,7 +17,7 @@ from meshinfer.testing.cards import model_card
 def capacities_of(cards, card, workload, chunk=512):
     return [
         NodeCapacity(
-            RangeNeeds.of(card, workload.context_tokens, workload.concurrency, node.computes_float32, chunk),
+            RangeNeeds.of(card, workload.context_tokens, workload.concurrency, node.arithmetic, chunk),
             node.runner_overhead_bytes,
             node.memory_free_bytes,
         )
