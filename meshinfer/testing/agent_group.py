@@ -32,7 +32,7 @@ MODEL = ModelId("smollm2-135m")
 CONTEXT_TOKENS = 512
 CONCURRENCY = 3
 MEMORY_BYTES = 640 * 1024**2
-"""Enough for a third of the model (about 200 MiB, 88 of them for the runner itself) and a spare runner."""
+"""Enough for a third of the model (about 200 MiB, 85 of them for the runner itself) and a spare runner."""
 LITTLE_MEMORY_BYTES = 320 * 1024**2
 """Memory with which two agents can hold the model and one cannot: half of it needs 279 MiB, all of it 367."""
 MOST_AGENTS = 16
