@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -45,13 +46,14 @@ PACKET = b"x" * 1000
 
 
 class Samples:
-    """Times of tokens and control messages, in seconds, by what happened meanwhile."""
+    """Times of tokens and control messages, in seconds, by what happened meanwhile and by round."""
 
     def __init__(self, url: str) -> None:
         self.url, self.phase, self.is_over = url, "", False
-        self.tokens: dict[str, list[float]] = {}
-        self.messages: dict[str, list[float]] = {}
-        self.packets: dict[str, list[float]] = {}
+        self.round = 0
+        self.tokens: dict[tuple[str, int], list[float]] = {}
+        self.messages: dict[tuple[str, int], list[float]] = {}
+        self.packets: dict[tuple[str, int], list[float]] = {}
 
     def answer(self) -> None:
         """Ask again and again, and note the time before each token."""
@@ -60,7 +62,7 @@ class Samples:
             for _ in _stream(self.url):
                 now = time.monotonic()
                 if last:
-                    self.tokens.setdefault(self.phase, []).append(now - last)
+                    self.tokens.setdefault((self.phase, self.round), []).append(now - last)
                 last = now
 
     def call(self) -> None:
@@ -69,7 +71,7 @@ class Samples:
             while not self.is_over:
                 began = time.monotonic()
                 client.delete(f"{self.url}/pulls/no/model", params={"node": "beta"})
-                self.messages.setdefault(self.phase, []).append(time.monotonic() - began)
+                self.messages.setdefault((self.phase, self.round), []).append(time.monotonic() - began)
                 time.sleep(PAUSE_SECONDS)
 
     def send(self) -> None:
@@ -81,7 +83,7 @@ class Samples:
                 began = time.monotonic()
                 alpha.send(PACKET)
                 alpha.recv(len(PACKET))
-                self.packets.setdefault(self.phase, []).append(time.monotonic() - began)
+                self.packets.setdefault((self.phase, self.round), []).append(time.monotonic() - began)
                 time.sleep(PAUSE_SECONDS / 5)
 
 
@@ -128,8 +130,8 @@ def main() -> None:
         threads = [threading.Thread(target=work, daemon=True) for work in (samples.answer, samples.call, samples.send)]
         for thread in threads:
             thread.start()
-        for _ in range(given.rounds):
-            samples.phase = "alone"
+        for number in range(given.rounds):
+            samples.phase, samples.round = "alone", number
             time.sleep(PHASE_SECONDS)
             fetching = threading.Thread(target=_fetch, args=(spaces["beta"], urls["beta"], samples))
             fetching.start()
@@ -146,11 +148,15 @@ def main() -> None:
     }
     for what, found in measured.items():
         for phase in ("alone", "during a transfer"):
-            times = sorted(found[phase])
-            p99 = times[int(len(times) * 0.99)]
-            print(
-                f"{what}, {phase}: median {1e3 * times[len(times) // 2]:.1f} ms, p99 {1e3 * p99:.1f} ms ({len(times)})"
-            )
+            rounds = [times for (during, _), times in found.items() if during == phase]
+            medians, p99s = (_shown(rounds, share) for share in (0.5, 0.99))
+            print(f"{what}, {phase}: median {medians}, p99 {p99s}, {sum(map(len, rounds))} samples")
+
+
+def _shown(rounds: list[list[float]], share: float) -> str:
+    """A quantile of all rounds together, and the range of the same quantile of each round."""
+    whole, *each = (1e3 * sorted(times)[int(len(times) * share)] for times in (list(chain(*rounds)), *rounds))
+    return f"{whole:.1f} ms ({min(each):.1f} to {max(each):.1f})"
 
 
 def _place(url: str) -> None:

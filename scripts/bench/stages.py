@@ -1,7 +1,7 @@
-"""What the agent and a split cost on one machine: a model over HTTP with 1 and 3 stages, and in one process.
+"""What the agent and a split cost on one machine: a model over HTTP with one to three stages, and in one process.
 
     python -m scripts.bench.stages --threads 1,2 --rounds 3
-    python -m scripts.bench.stages --threads 2 --stages 3 --within 150
+    python -m scripts.bench.stages --threads 1 --stages 1,2 --within 150
     python -m scripts.bench.stages --threads 2 --large
 
 The model is SmolLM2-135M, or one of 1.1 billion random 4-bit weights.
@@ -111,12 +111,12 @@ def main() -> None:
 def small() -> Tried:
     store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
     pull(MODEL, ModelStore(store), lambda _: None)
-    return Tried(MODEL, store, "700MiB", {1: {"alpha": 30}, 3: dict.fromkeys(NAMES, 10)})
+    return Tried(MODEL, store, "700MiB", {count: dict.fromkeys(NAMES[:count], 30 // count) for count in (1, 2, 3)})
 
 
 def large() -> Tried:
     tensor.prepare(tensor.DIRECTORY)
-    layers = {1: {"alpha": 22}, 3: {"alpha": 8, "beta": 7, "gamma": 7}}
+    layers = {1: {"alpha": 22}, 2: {"alpha": 11, "beta": 11}, 3: {"alpha": 8, "beta": 7, "gamma": 7}}
     return Tried(tensor.MODEL, tensor.DIRECTORY / "store", "2GiB", layers)
 
 
