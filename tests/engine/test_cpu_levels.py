@@ -18,6 +18,7 @@ from emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
 from test_gguf_types import random_blocks
 
 from meshinfer.engine.cpu.build import FLAGS, HERE, X86_LEVELS, compiler_options
+from meshinfer.models.gguf_header import BLOCK_SIZES
 
 KINDS = re.findall(r'"(\w+)"', re.search(r"names\[\] = (.*);", (HERE / "blocks.h").read_text())[1])  # type: ignore[index]
 """Types of blocks, in the order of their numbers."""
@@ -87,7 +88,9 @@ def write_blocks(directory: Path) -> Path:
     path = directory / "blocks"
     with path.open("wb") as file:
         for number, kind in enumerate(KINDS, start=1):
-            stored, meant = random_blocks(kind, 7)
+            stored, meant = random_blocks(
+                kind, 7, columns=608 if BLOCK_SIZES[kind][0] == 32 else 512
+            )  # 19 small blocks
             file.write(struct.pack("<4i", number, *meant.shape, stored.shape[1]) + bytes(memoryview(stored)))
             file.write(meant.astype("<f4").tobytes())
     return path

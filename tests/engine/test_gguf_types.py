@@ -87,12 +87,13 @@ def test_the_kernels_compute_with_blocks(kind: str) -> None:
 
 
 @needs_kernels
-@pytest.mark.parametrize("kind", ["q4_0", "q8_0", "iq4_nl"])
+@pytest.mark.parametrize("kind", [kind for kind, (weights, _) in BLOCK_SIZES.items() if weights == 32])
 def test_rows_need_not_fill_large_blocks(kind: str) -> None:
-    blocks, meant = random_blocks(kind, 33, columns=96)
-    for inputs in (1, 4, 33):
-        x = np.random.default_rng(0).standard_normal((inputs, 96), dtype=np.float32)
-        assert_product(mx.quantized_matmul(mx.array(x), blocks, scales=blocks, mode=kind), x, meant)
+    for columns in (32, 96, 320, 352):
+        blocks, meant = random_blocks(kind, 33, columns=columns)
+        for inputs in (1, 7, 33):
+            x = np.random.default_rng(0).standard_normal((inputs, columns), dtype=np.float32)
+            assert_product(mx.quantized_matmul(mx.array(x), blocks, scales=blocks, mode=kind), x, meant)
 
 
 @needs_kernels
