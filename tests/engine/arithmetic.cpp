@@ -20,12 +20,14 @@ static std::vector<float> normal(size_t n) {
   return v;
 }
 
+// The larger error. NaN counts as infinite.
+static double worse(double error, double other) { return std::isnan(other) ? INFINITY : std::max(error, other); }
+
 static void compare(const std::string& name, const std::vector<float>& found, const std::vector<double>& expected,
                     double tolerance = 1e-5) {
   double largest = 1, error = 0;
   for (double x : expected) largest = std::max(largest, std::abs(x));
-  for (size_t i = 0; i < found.size(); ++i)
-    if (const double off = std::abs(found[i] - expected[i]); !(off <= error)) error = off;  // NaN, too
+  for (size_t i = 0; i < found.size(); ++i) error = worse(error, std::abs(found[i] - expected[i]));
   if (!(error < tolerance * largest)) std::printf("%s: off by %g of %g\n", name.c_str(), error, largest), ++wrong;
 }
 
@@ -48,8 +50,7 @@ struct Products {
   void compare(const std::string& name, const std::vector<float>& found, bool are_rounded) const {
     const double tolerance = are_rounded ? 1.2e-4 : 1e-5;  // of inputs that are rounded to 16 bits
     double error = 0;
-    for (size_t i = 0; i < found.size(); ++i)
-      if (const double off = std::abs(found[i] - sums[i]) / sizes[i]; !(off <= error)) error = off;  // NaN, too
+    for (size_t i = 0; i < found.size(); ++i) error = worse(error, std::abs(found[i] - sums[i]) / sizes[i]);
     if (!(error < tolerance)) std::printf("%s: off by %g\n", name.c_str(), error), ++wrong;
   }
 };

@@ -6,6 +6,7 @@ It runs in a process of its own, so that an illegal instruction ends only the ch
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import sys
 from typing import Any
@@ -38,9 +39,9 @@ def _errors() -> dict[str, float]:
 
     def compare(name: str, ours: mx.array, plain: mx.array) -> None:
         largest: Any = mx.abs(ours - plain).max().item()
-        worst[name] = max(worst.get(name, 0.0), largest)
+        worst[name] = max(worst.get(name, 0.0), largest if largest < math.inf else math.inf)  # `max` would drop NaN
 
-    for rows in (1, 3, 40):
+    for rows in (1, 7, 40):
         x = mx.random.normal((rows, 192))
         for bits in (3, 4, 8):
             packed = mx.quantize(mx.random.normal((75, 192)), group_size=64, bits=bits)
@@ -53,7 +54,7 @@ def _errors() -> dict[str, float]:
     for kind, (weights, size) in BLOCK_SIZES.items():
         # Without bit 6, no two bytes are an infinite scale.
         blocks = mx.random.randint(0, 256, (75, 512 // weights * size)).astype(mx.uint8) & 0xBF
-        for inputs in (x, x[:3]):  # as in a prompt, and as in a decode step
+        for inputs in (x, x[:7]):  # as in a prompt, and as in a decode step
             plain = inputs @ to_float32(kind, blocks).T
             ours = mx.quantized_matmul(inputs, blocks, scales=blocks, mode=kind)
             compare(kind, ours / mx.abs(plain).max(), plain / mx.abs(plain).max())
