@@ -96,3 +96,9 @@ def sizes_below(root: Path) -> Iterator[int]:
                 yield Path(directory, name).lstat().st_size
             except FileNotFoundError:
                 continue
+
+
+def status_of(path: Path) -> tuple[int, int, int]:
+    """A value that changes when the file is written or replaced."""
+    status = path.stat()
+    return status.st_mtime_ns, status.st_size, status.st_ino

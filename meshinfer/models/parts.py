@@ -14,7 +14,8 @@ A node that begins with a part of a tensor group has `grouped/` instead of `file
 
 A piece is held once its checksum was right; the file `held` lists it after it has been synced. After a kill, pieces that were
 written but not listed yet are found again by their checksums, so they are not fetched twice. Listed pieces are checked
-once more before a process first uses them, and fetched again if they were damaged on the disk.
+once more before a process first uses them, and before each load if their file has changed since. Damaged ones are
+fetched again.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from __future__ import annotations
 import os
 import shutil
 import threading
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Protocol
@@ -31,7 +32,7 @@ import xxhash
 
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import CorruptModel, ProtocolError
-from meshinfer.base.files import sync, write_atomically
+from meshinfer.base.files import status_of, sync, write_atomically
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import directory_name, disk_errors, require_free
 from meshinfer.models.divided_tensors import read_range, write_range
@@ -129,6 +130,8 @@ class ModelPart:
         """The result of `_missing_uses` for these held pieces."""
         self._unchecked = set[int]() if is_new else {piece.number for piece in index.pieces}
         """Pieces whose bytes on the disk this process has not compared with their checksums."""
+        self._verified: dict[int, tuple[int, int, int]] = {}
+        """The status of each piece's file when `drop_damaged` last read the piece."""
 
     def path(self, piece: Piece) -> Path:
         return self.files / piece.file
@@ -195,6 +198,29 @@ class ModelPart:
                     unlisted_bytes = 0
         held = self.held
         return [piece for piece in wanted if piece.number not in held]
+
+    def drop_damaged(self, pieces: Sequence[Piece], watch: ProgressObserver) -> None:
+        """Check those of `pieces` that this process counts as intact, once as long as their file is unchanged.
+
+        Damaged ones are no longer held. Call this before a load: they may have been on the disk for weeks.
+        """
+        with self._lock:
+            trusted = [piece for piece in pieces if piece.number in self._held and piece.number not in self._unchecked]
+        buffer, done, total = piece_buffer(), 0, sum(piece.length for piece in trusted)
+        for piece in trusted:
+            done += piece.length
+            try:
+                status = status_of(self.path(piece))
+            except OSError:
+                status = None
+            if status and self._verified.get(piece.number) == status:
+                continue
+            if status and is_intact(self, piece, buffer):
+                self._verified[piece.number] = status
+            else:
+                with self._lock:
+                    self._held.discard(piece.number)
+            watch(f"verifying {piece.file}", done, total)
 
     def _check(self, piece: Piece, buffer: memoryview) -> None:
         if is_intact(self, piece, buffer):

@@ -27,7 +27,7 @@ from filelock import FileLock, Timeout
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
-from meshinfer.base.files import sizes_below, write_atomically
+from meshinfer.base.files import sizes_below, status_of, write_atomically
 from meshinfer.base.ids import ModelId
 from meshinfer.models import own_code
 from meshinfer.models.digests import sha256_of
@@ -214,7 +214,7 @@ class ModelStore:
         done, total = 0, sum(piece.length for piece in pieces)
         for piece in pieces:
             path = whole.path(piece)
-            status = _status_of(path)
+            status = status_of(path)
             if path not in self._intact or self._intact[path][0] != status:
                 self._intact[path] = status, set()
             intact = self._intact[path][1]
@@ -438,7 +438,7 @@ class ModelStore:
         )
 
     def _read(self, path: Path) -> Manifest:
-        seen = _status_of(path)
+        seen = status_of(path)
         if (known := self._manifests.get(path)) and known[0] == seen:
             return known[1]
         manifest = decode_manifest(path.read_bytes(), str(path.parent))
@@ -467,12 +467,6 @@ class ModelStore:
             yield
         finally:
             lock.release()
-
-
-def _status_of(path: Path) -> tuple[int, int, int]:
-    """A value that changes when the file is written or replaced."""
-    status = path.stat()
-    return status.st_mtime_ns, status.st_size, status.st_ino
 
 
 def _delete_others(directory: Path, names: Collection[str]) -> None:

@@ -348,6 +348,21 @@ async def test_loading_can_begin_before_the_layers_are_here(
     assert (path / weights(3)).read_bytes() == (directory / weights(3)).read_bytes()
 
 
+async def test_layers_that_were_damaged_while_the_agent_ran_are_fetched_again(
+    nodes: dict[NodeId, Node], directory: Path
+) -> None:
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+    digest = pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe).card.digest
+    placement = Placement(MODEL, digest, LAYERS, "pipeline", DIRECT, 1, 1, (Seat(ben.node_id, 0, LAYERS),))
+    whole = (directory / weights(3)).read_bytes()
+    for _ in range(2):  # after its fetch, and after it was verified
+        path = await ben.files.layers_path(placement, 2, 4, lambda *_: None)
+        (path / "damaged").write_bytes(whole[:-6] + b"damage")
+        (path / "damaged").replace(path / weights(3))
+        assert await ben.files.layers_path(placement, 2, 4, lambda *_: None) == path
+        assert (path / weights(3)).read_bytes() == whole
+
+
 async def test_a_seat_never_loads_another_revision(hub: HubServer, nodes: dict[NodeId, Node], directory: Path) -> None:
     anna, ben = node(nodes, "anna"), node(nodes, "ben")
     pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)

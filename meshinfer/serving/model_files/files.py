@@ -43,6 +43,15 @@ CHUNK_CALL_SECONDS = 30.0
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
 
+async def _with_progress(work: Callable[[ProgressObserver], None], progress: Callable[[int, int], None]) -> None:
+    """Run `work` in a thread, where it reports its progress and can be cancelled."""
+
+    def report(moment: Progress) -> None:
+        trio.from_thread.run_sync(progress, moment.done_bytes, moment.total_bytes)
+
+    await trio.to_thread.run_sync(work, cancellable(ProgressObserver(report)))
+
+
 def _layers(start: int, end: int, layer_count: int, rank: int = 0, ranks: int = 1) -> ChoosePieces:
     return lambda index: index.needed_by(start, end, layer_count, rank, ranks)
 
@@ -127,7 +136,7 @@ class ModelFiles:
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if self._exchange is None or (held is not None and held.card.digest == digest):
             path = await self.path(model_id, progress)
-            await self._verify(model_id, choose, progress)
+            await _with_progress(partial(self._store.verify_pieces, model_id, choose), progress)
             return path
         info = await self._cards.get(model_id)
         if info.card.digest != digest:
@@ -137,6 +146,8 @@ class ModelFiles:
         if any(is_code(file.name) for file in info.files):
             return await self.path(model_id, progress)
 
+        if stored := await trio.to_thread.run_sync(self._exchange.parts.find, model_id, digest):
+            await _with_progress(lambda watch: stored.drop_damaged(choose(stored.index), watch), progress)
         holders, reader = self._holders(model_id, digest), self._reader(model_id)
         try:  # without the lock: a seat must not wait for a pull of the whole model
             part = await self._exchange.fetch(
@@ -192,13 +203,6 @@ class ModelFiles:
         info = await self._cards.get(model_id)
         async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
             return await self._text_cache.fetch(info, self._reader(model_id))
-
-    async def _verify(self, model_id: ModelId, choose: ChoosePieces, progress: Callable[[int, int], None]) -> None:
-        def report(moment: Progress) -> None:
-            trio.from_thread.run_sync(progress, moment.done_bytes, moment.total_bytes)
-
-        watch = cancellable(ProgressObserver(report))
-        await trio.to_thread.run_sync(self._store.verify_pieces, model_id, choose, watch)
 
     async def _fetch_layers(
         self,
