@@ -341,7 +341,7 @@ def _make_serving(
         await trio.to_thread.run_sync(store.remove, model_id)
         await _announce_models(own_card, store)
 
-    spreading = Spreading(this_node, serving.planner.preview, files, exchange, store, get_model)
+    spreading = Spreading(this_node, partial(serving.planner.preview, pulls=True), files, exchange, store, get_model)
     pulls = Pulls(get_model, transfers, spreading.spread)
     remote = RemotePulls(transport, mesh.call, pulls)
     backend = ServingBackend(

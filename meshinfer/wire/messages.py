@@ -119,6 +119,8 @@ class Place:
     """Nodes that the origin cannot reach, though others can. It could not use an instance on them."""
     replaces: bool = False
     """If the model runs with another placement, change that instance instead of adding one."""
+    deleted_epoch: Epoch = 0
+    """The origin counts the model's first instance as deleted up to this epoch. A planner that has restarted does not know it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,9 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.serving.model_files.hub_models import FoundOnHub
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
+from meshinfer.topology.card import HeldPart
+from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import HubModel
 
 MODEL = ModelId("owner/model")
@@ -53,6 +55,21 @@ def test_a_model_of_the_hub_is_planned_before_it_is_pulled() -> None:
 
         held = await planner_of(node).preview(cluster.model.model_id, WORKLOAD, Constraints())
         assert (held.download, held.plans[0].fetches) == (None, ())
+
+    whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
+
+
+def test_a_model_with_lost_layers_is_planned_for_a_pull() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node, card = cluster.nodes[0], cluster.model
+        part = HeldPart(card.model_id, card.digest, ((0, 1),), 1, 2)
+        whole = node.serving.this_node.mesh.topology()
+        topology = Topology.of((replace(each, models=(), parts=(part,)) for each in whole.nodes), whole.links)
+        planner = PlannerService(with_mesh(node.serving.this_node, topology=lambda: topology), node.serving.seats)
+        refused = await planner.preview(card.model_id, WORKLOAD, Constraints())
+        assert not refused.plans
+        assert "--spread" in refused.refusals[0].explanation
+        assert (await planner.preview(card.model_id, WORKLOAD, Constraints(), pulls=True)).plans
 
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
 

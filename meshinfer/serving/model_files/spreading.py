@@ -66,7 +66,7 @@ class Spreading:
 
     Args:
         this_node: the agent that this belongs to.
-        preview: plans a model.
+        preview: plans a model, also if the mesh lacks some of its layers.
         files, exchange, store: of this node.
         get: gets a whole model to this node.
     """
@@ -257,7 +257,8 @@ class Spreading:
                 name = self._this_node.called(share.node_id)
                 failures[share.node_id] = type(error)(f"{name}: {error.what}", expected=error.expected, do=error.do)
             left -= 1
-            report(Progress(f"{len(shares) - left} of {len(shares)} nodes have their share", 0, 0))
+            what = "have their share of the files so far" if is_staged else "have their share"
+            report(Progress(f"{len(shares) - left} of {len(shares)} nodes {what}", 0, 0))
 
         async with trio.open_nursery() as nursery:
             for share in shares:

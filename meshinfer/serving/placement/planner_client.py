@@ -156,7 +156,7 @@ class PlannerClient:
     async def place(self, ask: Place) -> Placed:
         """Have the elected planner place an instance. If it does not answer, ask the next one."""
         order = elect(ask.model_id, within_reach(self._this_node) & self._this_node.staying())
-        asked = encode(ask)
+        asked = encode(replace(ask, deleted_epoch=self._local_planner.deleted_epoch(ask.model_id)))
         for planner in order:
             if planner == self._this_node.node_id:
                 # Plan here. Later nodes in the order send their own requests to this node, so asking one of them could

@@ -43,6 +43,7 @@ from meshinfer.planning.downloads import as_if_everywhere, fetches_in
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.repair import uses_any
+from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import AHEAD, Instance, report_of
 from meshinfer.serving.placement.election import elect
@@ -103,13 +104,20 @@ class PlannerService:
         this_node.transport.serve(PLACE, self._on_place)
 
     async def preview(
-        self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
+        self,
+        model_id: ModelId,
+        workload: Workload,
+        constraints: Constraints,
+        *,
+        replaces: bool = False,
+        pulls: bool = False,
     ) -> Preview:
         """All plans and refusals for a model now. If it has such an instance, that one's memory counts as free.
 
         With `replaces`, the plans are those for `Place.replaces`: the memory of all instances that it would replace is free.
 
-        If no node has the model, the plans are those that will be possible when it has been pulled from the hub.
+        If no node has the model, the plans are those that will be possible when it has been pulled from the hub. With `pulls`,
+        the same holds if only some layers are missing.
         """
         card, on_hub = await self._this_node.card_for_plan(model_id)
         running = self._usable_instance(Place(model_id, workload, constraints, replaces=replaces))
@@ -117,7 +125,8 @@ class PlannerService:
         topology = self._this_node.mesh.topology()
         for instance in (running,) if running else self._replaceable(model_id) if replaces else ():
             topology = with_memory_of(topology, instance.instance_id)
-        held = as_if_everywhere(topology, card) if on_hub else topology
+        comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
+        held = as_if_everywhere(topology, card) if comes_from_hub else topology
         preview = await self._candidates.preview(held, card, workload, constraints, running, topology)
         puller = on_hub.node_id if on_hub else None
 
@@ -157,6 +166,12 @@ class PlannerService:
     def is_deleted(self, instance: Instance | Placed) -> bool:
         """Whether `instance` was deleted. It may still be in the view then, until its nodes have announced that."""
         return self._seats.is_deleted(instance.instance_id, instance.epoch)
+
+    def deleted_epoch(self, model_id: ModelId) -> int:
+        """`Place.deleted_epoch`, as this node knows it."""
+        instance_id = instance_id_for(model_id, 0)
+        is_recent = self._seats.is_deleted(instance_id, 1)
+        return min(self._seats.next_epoch(instance_id) - 1, LAST_EPOCH) if is_recent else 0
 
     def remember_failures(self, instance: Instance) -> None:
         """Record failures that the seats of an instance report. Call this even if no repair follows."""
@@ -481,6 +496,8 @@ class PlannerService:
             instance_id = instance_id_for(ask.model_id, replica)
             old = by_id.get(instance_id)
             epoch = max(self._seats.next_epoch(instance_id), old.epoch + 1 if old else 1)
+            if replica == 0:
+                epoch = max(epoch, ask.deleted_epoch + 1)
             if epoch <= LAST_EPOCH and (old is None or not self._this_node.is_usable(old, ask.out_of_reach)):
                 return instance_id, old, epoch
             replica += 1
