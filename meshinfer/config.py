@@ -15,7 +15,7 @@ from meshinfer.base.ids import ModelId
 PROBE_BYTES_PER_HOUR = 512 * 1024**2
 
 RUNNER_OVERHEAD_BYTES = (85 if sys.platform.startswith("linux") else 192) * 1024**2
-"""80 to 100 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so this is an upper limit there."""
+"""80 to 95 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so this is an upper limit there."""
 
 
 def default_home() -> Path:

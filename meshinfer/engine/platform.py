@@ -78,9 +78,8 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
     import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
 
     if sys.platform.startswith("linux"):
-        map_large_blocks(
-            128 * 1024
-        )  # with 512 KiB, the growing caches of a small model leave 15 MiB of holes in the heap
+        # With 512 KiB, the growing caches of a small model leave 15 MiB of holes in the heap.
+        map_large_blocks(128 * 1024)
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
         _import_mlx_lm()
     on_cpu = mx.default_device().type == mx.DeviceType.cpu
