@@ -521,8 +521,9 @@ def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[in
     """No node has the model's files with this digest, or those of the `missing` ranges of layers."""
     if missing and missing[0] != (0, card.layer_count):
         ranges = ", ".join(f"{start} to {end - 1}" if end > start + 1 else str(start) for start, end in missing[:8])
+        layers = "layer" if sum(end - start for start, end in missing) == 1 else "layers"
         return (
-            f"No live node has the files of layers {ranges} of {card.model_id}. Start the node that had them, or run "
+            f"No live node has the files of {layers} {ranges} of {card.model_id}. Start the node that had them, or run "
             f"`meshinfer models pull {card.model_id} --spread`, which fetches what is missing."
         )
     others = [node.node_id for node in topology.nodes if any(held.model_id == card.model_id for held in node.models)]
