@@ -64,11 +64,12 @@ class Setup:
 SETUPS = {
     "one stage": Setup(()),
     "two independent stages": Setup((), copies=2),
-    "two stages, one micro-batch": Setup((17,), StepsInFlight(1, 2)),
-    "two stages": Setup((17,)),
-    "three stages with 20 ms, one micro-batch": Setup((11, 21), StepsInFlight(1, 3), 0.02, has_cores=False),
-    "three stages with 20 ms": Setup((11, 21), StepsInFlight(6, 3), 0.02, has_cores=False),
+    "two stages, one micro-batch": Setup((19,), StepsInFlight(1, 2)),
+    "two stages": Setup((19,)),
+    "three stages with 20 ms, one micro-batch": Setup((13, 25), StepsInFlight(1, 3), 0.02, has_cores=False),
+    "three stages with 20 ms": Setup((13, 25), StepsInFlight(6, 3), 0.02, has_cores=False),
 }
+"""The LM head has as many weights as eight layers, so the last stage gets fewer layers."""
 
 
 class _TimedRecords(queue.Queue[RunnerRecord]):
