@@ -186,7 +186,7 @@ def _stream(url: str) -> Iterator[None]:
 def _fetch(space: str, url: str, samples: Samples) -> None:
     """Copy the large model to beta for some seconds. The next round continues; a complete one is verified, and starts again."""
     enter(space)
-    first, began = None, 0.0
+    first, began, most = None, 0.0, 0
     with httpx.stream("POST", f"{url}/models/fetch", json={"model": LARGE}, timeout=PATIENCE_SECONDS) as response:
         for line in response.iter_lines():
             told = json.loads(line)
@@ -195,10 +195,11 @@ def _fetch(space: str, url: str, samples: Samples) -> None:
             first = first or done
             if not began and done > first:
                 first, began, samples.phase = done, now, "during a transfer"
-            is_over = "complete" in told or done == told["total_bytes"] > 0
+            most = max(most, done)
+            is_over = "complete" in told or done == told["total_bytes"] > 0 or done < most  # verifying counts from 0
             if samples.phase == "during a transfer" and (is_over or now > began + PHASE_SECONDS):
                 samples.phase = ""
-                print(f"{(done - first) / (now - began) / 1e6:.0f} MB/s", flush=True)
+                print(f"{(most - first) / (now - began) / 1e6:.0f} MB/s", flush=True)
                 if not is_over:
                     return
 
