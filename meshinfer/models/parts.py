@@ -200,9 +200,9 @@ class ModelPart:
         return [piece for piece in wanted if piece.number not in held]
 
     def drop_damaged(self, pieces: Sequence[Piece], watch: ProgressObserver) -> None:
-        """Check those of `pieces` that this process counts as intact, once as long as their file is unchanged.
+        """Verify the held pieces among `pieces` again, and drop the damaged ones. Call this before a load.
 
-        Damaged ones are no longer held. Call this before a load: they may have been on the disk for weeks.
+        A piece is skipped if its file has not changed since the last call verified it.
         """
         with self._lock:
             trusted = [piece for piece in pieces if piece.number in self._held and piece.number not in self._unchecked]

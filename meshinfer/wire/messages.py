@@ -120,7 +120,7 @@ class Place:
     replaces: bool = False
     """If the model runs with another placement, change that instance instead of adding one."""
     deleted_epoch: Epoch = 0
-    """The origin counts the model's first instance as deleted up to this epoch. A planner that has restarted does not know it."""
+    """The planner places the model's first instance above this epoch. After a restart, it has forgotten recent deletions."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,9 +88,8 @@ def write_blocks(directory: Path) -> Path:
     path = directory / "blocks"
     with path.open("wb") as file:
         for number, kind in enumerate(KINDS, start=1):
-            stored, meant = random_blocks(
-                kind, 7, columns=608 if BLOCK_SIZES[kind][0] == 32 else 512
-            )  # 19 small blocks
+            columns = 608 if BLOCK_SIZES[kind][0] == 32 else 512  # 19 small blocks: two eights, a pair and a single one
+            stored, meant = random_blocks(kind, 7, columns=columns)
             file.write(struct.pack("<4i", number, *meant.shape, stored.shape[1]) + bytes(memoryview(stored)))
             file.write(meant.astype("<f4").tobytes())
     return path

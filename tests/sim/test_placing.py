@@ -100,16 +100,22 @@ def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair
     whole_agents.simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES, speed=SPEED), scenario, 9)
 
 
+async def delete_and_restart_planner(cluster: Cluster) -> tuple[Instance, SimNode]:
+    """Returns the deleted instance, and a node that remembers the deletion. The planner has forgotten all epochs."""
+    instance = await one_ready(cluster)
+    await cluster.nodes[0].serving.planner_client.delete(instance.instance_id)
+    await cluster.until(lambda: all(node.instances() == () for node in cluster.nodes))
+    first = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])[0]
+    planner = next(node for node in cluster.nodes if node.node_id == first)
+    cluster.kill(planner)
+    await cluster.restart(planner)
+    await cluster.settle(cluster.live())
+    return instance, next(node for node in cluster.live() if node.node_id != first)
+
+
 def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
     async def scenario(cluster: Cluster) -> None:
-        instance = await one_ready(cluster)
-        await cluster.nodes[0].serving.planner_client.delete(instance.instance_id)
-        await cluster.until(lambda: all(node.instances() == () for node in cluster.nodes))
-        first = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])[0]
-        (origin,) = (node for node in cluster.nodes if node.node_id != first)
-        cluster.kill(planner := cluster.node_of(first))
-        await cluster.restart(planner)
-        await cluster.settle(cluster.live())
+        _, origin = await delete_and_restart_planner(cluster)
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(origin.node_id,)))
         placed = await origin.serving.planner_client.place(ask)  # no lease tells the planner of the deletion
         assert not origin.serving.planner.is_deleted(placed)
@@ -119,15 +125,7 @@ def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
 
 def test_planner_unaware_of_a_deletion_places_at_the_first_request() -> None:
     async def scenario(cluster: Cluster) -> None:
-        instance = await one_ready(cluster)
-        await cluster.nodes[0].serving.planner_client.delete(instance.instance_id)
-        await cluster.until(lambda: all(node.instances() == () for node in cluster.nodes))
-        first = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])[0]
-        planner = next(node for node in cluster.nodes if node.node_id == first)
-        cluster.kill(planner)
-        await cluster.restart(planner)  # it has forgotten all epochs; the other nodes have not
-        await cluster.settle(cluster.live())
-        other = next(node for node in cluster.live() if node.node_id != first)
+        instance, other = await delete_and_restart_planner(cluster)
         placed = await other.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         assert placed.epoch > instance.epoch + 1, "above the deletion"
         await cluster.until(lambda: [i.state for i in other.instances()] == ["ready"])

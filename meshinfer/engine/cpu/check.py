@@ -39,7 +39,7 @@ def _errors() -> dict[str, float]:
 
     def compare(name: str, ours: mx.array, plain: mx.array) -> None:
         largest: Any = mx.abs(ours - plain).max().item()
-        worst[name] = max(worst.get(name, 0.0), min(math.inf, largest))  # `max` would drop NaN
+        worst[name] = max(worst.get(name, 0.0), math.inf if math.isnan(largest) else largest)
 
     for rows in (1, 7, 40):
         x = mx.random.normal((rows, 192))

@@ -198,7 +198,6 @@ class IntegerPanels {
   // COUNT words from each of COUNT rows, from the `first` on, become words of a panel.
   template <int BITS, int ZERO, class V, int COUNT>
   __attribute__((always_inline)) static void split(V (&q)[COUNT], int first, uint32_t (*to)[ROWS]) {
-    using Element = std::conditional_t<IN_BYTES, uint8_t, uint16_t>;
     using Elements = VectorOf<Element, IN_WORD * COUNT>::type;
     constexpr int EACH = 32 / IN_WORD / BITS;  // words of the panel that one of `q` gives
     transpose(q);

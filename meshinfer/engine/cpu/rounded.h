@@ -18,6 +18,8 @@ constexpr bool IN_BYTES = true;
 constexpr bool IN_BYTES = false;
 #endif
 
+using Element = std::conditional_t<IN_BYTES, uint8_t, uint16_t>;  // holds one unpacked weight
+
 // This is subtracted from weights that use all 8 bits, so that they fit a signed byte.
 constexpr int BYTE_OFFSET = IN_BYTES ? 128 : 0;
 
@@ -37,9 +39,7 @@ inline LaneInts add_pairs(Pairs a, Pairs b) {
 
 // sum + add_pairs(a, b), which is one instruction with VNNI.
 inline LaneInts add_pairs(LaneInts sum, Pairs a, Pairs b) {
-#if defined(__AVX512VNNI__)
-  return (LaneInts)_mm256_dpwssd_epi32((__m256i)sum, (__m256i)a, (__m256i)b);
-#elif defined(__AVXVNNI__)
+#if defined(__AVXVNNI__)
   return (LaneInts)_mm256_dpwssd_avx_epi32((__m256i)sum, (__m256i)a, (__m256i)b);
 #else
   return sum + add_pairs(a, b);
@@ -116,12 +116,12 @@ struct RoundedInputs {
   }
 };
 
-// A register of weights of BITS each, less OFFSET. It is unpacked once for its products with several inputs.
+// One register of weights with BITS bits each, minus OFFSET. It is unpacked once and multiplied with several inputs.
 template <int BITS, int OFFSET, int LANES>
 class Unpacked {
  public:
   using Sums = VectorOf<int32_t, LANES>::type;
-  static constexpr int P = 16 / BITS;  // registers of inputs: the p-th has the p-th of `RoundedInputs::words` for each lane
+  static constexpr int P = 16 / BITS;  // `times` reads this many registers of one input
 
   explicit Unpacked(VectorOf<uint32_t, LANES>::type words) {
     for (int p = 0; p < COUNT; ++p) {
@@ -151,7 +151,6 @@ class Unpacked {
   }
 
  private:
-  using Element = std::conditional_t<IN_BYTES, uint8_t, uint16_t>;
   using Elements = VectorOf<Element, 4 * LANES / sizeof(Element)>::type;
   using Part = VectorOf<std::make_signed_t<Element>, 4 * LANES / sizeof(Element)>::type;
   static constexpr int COUNT = 8 * sizeof(Element) / BITS;

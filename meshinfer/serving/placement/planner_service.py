@@ -168,7 +168,7 @@ class PlannerService:
         return self._seats.is_deleted(instance.instance_id, instance.epoch)
 
     def deleted_epoch(self, model_id: ModelId) -> int:
-        """`Place.deleted_epoch`, as this node knows it."""
+        """The last used epoch of the model's first instance, if that was deleted recently; otherwise 0."""
         instance_id = instance_id_for(model_id, 0)
         is_recent = self._seats.is_deleted(instance_id, 1)
         return min(self._seats.next_epoch(instance_id) - 1, LAST_EPOCH) if is_recent else 0
