@@ -14,11 +14,17 @@ CONTENT_TYPE = "text/event-stream; charset=utf-8"
 DONE = b"data: [DONE]\n\n"
 
 _encoder = msgspec.json.Encoder()
+_LINE_BREAKS = tuple((each.encode(), b"\\u%04x" % ord(each)) for each in "\x85\u2028\u2029")
+"""With their escapes. JSON allows them in a string, but Python's `splitlines` and httpx's `iter_lines` end a line there."""
 
 
 def to_json(value: Any) -> bytes:
     """Compact JSON on one line, in UTF-8."""
-    return _encoder.encode(value)
+    data = _encoder.encode(value)
+    if not data.isascii():
+        for line_break, escape in _LINE_BREAKS:
+            data = data.replace(line_break, escape)
+    return data
 
 
 def data_event(value: Any) -> bytes:

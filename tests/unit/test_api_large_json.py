@@ -77,3 +77,9 @@ def test_keys_are_limited_for_each_object(monkeypatch: pytest.MonkeyPatch):
     assert parse_in_steps(b'{"a": {"a": 1, "b": 2}, "b": 2}') == {"a": {"a": 1, "b": 2}, "b": 2}
     with pytest.raises(ValueError, match="more than 2 keys"):
         parse_in_steps(b'{"a": 1, "b": 2, "c": 3}')
+
+
+def test_no_character_splits_a_line_of_json():
+    text = "".join(map(chr, range(0x3000)))
+    (line,) = to_json({text: text}).decode().splitlines()
+    assert json.loads(line) == {text: text}
