@@ -43,7 +43,6 @@ from meshinfer.serving.machine.facts import MachineFacts, measure_machine
 from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.speed_probe import SpeedProbe, node_probe
-from meshinfer.serving.model_files import right_of_way
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.hub_models import HubModels
@@ -51,6 +50,7 @@ from meshinfer.serving.model_files.piece_exchange import PieceExchange
 from meshinfer.serving.model_files.piece_process import PieceProcess
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.model_files.remote_pulls import RemotePulls
+from meshinfer.serving.model_files.right_of_way import RightOfWay
 from meshinfer.serving.model_files.spare_copies import keep_spare_copies
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.model_files.transfers import Transfers
@@ -83,6 +83,8 @@ log = logging.getLogger(__name__)
 MODELS_ON_CARD = 64
 """The limit of `NodeCard.models`. Other nodes would refuse a card with more."""
 TRANSFERS_ON_CARD = 16
+GIVE_WAY_SECONDS = 0.25
+"""Runners report their sessions at this interval."""
 LOOK_AROUND_SECONDS = 2.0
 """Interval for checking this node's model store, transfers and load. A model that the command line pulls is announced after
 this.
@@ -168,12 +170,23 @@ async def run_agent(
         )
         probes = ProbeListener(settings.channel_host)
         shared_port.open(probes.certificate_der, partial(trio.to_thread.run_sync, probes.take))
-        pieces = PieceProcess(settings.channel_host)
+        pieces, right_of_way = PieceProcess(settings.channel_host), RightOfWay()
         shared_port.open(pieces.certificate_der, partial(trio.to_thread.run_sync, pieces.take))
         mesh = Mesh(transport, own_card, mesh_settings, random.Random(), probes=probes)  # noqa: S311 - spreads retries
         join_code = membership.code.reveal() if membership.code else None
         serving, backend, speed_probe, files, spreading = _make_serving(
-            settings, transport, shared_port, pieces, mesh, own_card, store, parts, join_code, transfers, warnings
+            settings,
+            transport,
+            shared_port,
+            pieces,
+            right_of_way,
+            mesh,
+            own_card,
+            store,
+            parts,
+            join_code,
+            transfers,
+            warnings,
         )
 
         def show(api: ApiAddress) -> None:
@@ -202,7 +215,8 @@ async def run_agent(
                 nursery.start_soon(serving.run, name="serving")
                 nursery.start_soon(backend.pulls.run, name="pulls")
                 nursery.start_soon(spreading.run, name="shares")
-                nursery.start_soon(_look_around, own_card, store, parts, transfers, pieces, name="look around")
+                nursery.start_soon(_look_around, own_card, store, parts, transfers, name="look around")
+                nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, name="older models")
                 nursery.start_soon(speed_probe.run, name="speed probe")
                 nursery.start_soon(keep_spare_copies, serving.this_node, files.copy_layers, name="spare copies")
@@ -283,6 +297,7 @@ def _make_serving(
     transport: Libp2pTransport,
     shared_port: SharedPort,
     pieces: PieceProcess,
+    right_of_way: RightOfWay,
     mesh: Mesh,
     own_card: OwnCard,
     store: ModelStore,
@@ -300,7 +315,8 @@ def _make_serving(
 
     def gives_way(model_id: ModelId, senders: Collection[NodeId]) -> bool:
         nodes = mesh.topology().by_id
-        return right_of_way.gives_way(model_id, own_card.card, [nodes[node] for node in senders if node in nodes])
+        known = [nodes[node] for node in senders if node in nodes]
+        return right_of_way.gives_way(model_id, own_card.card, known, trio.current_time())
 
     cards = ModelCards(transport, mesh.call, mesh.topology, store.info, settings.call_timeout_seconds, part_info)
     exchange = PieceExchange(store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way)
@@ -404,15 +420,23 @@ def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> t
     return tuple(part for part in parts if (part.model_id, part.digest) not in whole)[:MODELS_ON_CARD]
 
 
-async def _look_around(
-    own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, pieces: PieceProcess
-) -> None:
+async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Serving) -> None:
+    """Lower the priority of transfers while this node answers. The seats know that up to 2 s before the card does."""
+    node_id = serving.this_node.node_id
+    while True:
+        await sleep_to_tick(GIVE_WAY_SECONDS if pieces.is_running else LOOK_AROUND_SECONDS)
+        now = trio.current_time()
+        if serving.seats.has_sessions:
+            right_of_way.note_session(node_id, now)
+        pieces.give_way(right_of_way.is_answering(node_id, now))
+
+
+async def _look_around(own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers) -> None:
     """Keep the card up to date with changes outside this process: models on disk, and the machine's load."""
     known = own_card.card.models
     others, looked_at = OthersLoad(), trio.current_time()
     while True:
         await sleep_to_tick(LOOK_AROUND_SECONDS)
-        await trio.to_thread.run_sync(pieces.give_way, right_of_way.is_answering(own_card.card))
         held = await trio.to_thread.run_sync(store.held)
         here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
         of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))

@@ -1,4 +1,4 @@
-"""Asks Linux for short time slices, so that a thread which always has work gives way at once."""
+"""Asks Linux for short time slices and a low priority, so that a thread which always has work gives way at once."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import platform
 import struct
 import sys
+from pathlib import Path
 
 _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 """Number of the system call, which Python does not offer."""
@@ -29,3 +30,24 @@ def take_short_slices() -> bool:
     nice = os.getpriority(os.PRIO_PROCESS, 0)
     attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, 0, 0, nice, 0, _SLICE_NANOSECONDS, 0, 0)
     return ctypes.CDLL(None).syscall(number, 0, attributes, 0) == 0
+
+
+def set_session_nice(pid: int, nice: int) -> bool:
+    """Set the priority of a process's session. Returns False on other systems, or if another program did so just now.
+
+    Linux gives each session the same share of the processor, whatever the priorities of its processes. Unlike the priority of a
+    process, that of a session can be raised again.
+    """
+    try:
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice), encoding="ascii")
+    except OSError:
+        return False
+    return True
+
+
+def has_low_priority() -> bool:
+    """Whether `set_session_nice` has lowered the priority of this process."""
+    try:
+        return int(Path("/proc/self/autogroup").read_bytes().rpartition(b"nice")[2]) > 0
+    except (OSError, ValueError):
+        return False

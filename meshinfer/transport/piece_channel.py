@@ -12,6 +12,7 @@ event loop, never wait for weights.
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
 import ssl
@@ -24,6 +25,7 @@ from contextlib import suppress
 
 from meshinfer.base import threads
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.time_slices import has_low_priority
 from meshinfer.transport.certificates import Certificate, make_certificate
 from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial
 from meshinfer.wire.messages import ChannelOffer
@@ -43,6 +45,9 @@ MAX_PIECES = 65_536
 """Limit for one request."""
 _BLOCK_BYTES = 256 * 1024
 """Pieces are received, verified and written in blocks of this size, which stay in the processor's cache."""
+_SLICE_BYTES = 32 * 1024
+"""A process with a low priority yields the processor after this much, which takes 0.1 ms. Otherwise Linux takes it away only at
+the next timer tick, up to 4 ms after a runner needs it."""
 QUEUED_BYTES = 128 * 1024
 """How much may wait in front of the slowest part of the way, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
 makes transfers slower if this machine is busy."""
@@ -143,7 +148,8 @@ class PieceServer:
                     raise ProtocolError(f"a request for {count} pieces", expected=f"1 to {MAX_PIECES}")
                 numbers = _receive(tls, 4 * count)
                 for number in struct.unpack(f">{count}I", numbers or b""):
-                    tls.sendall(read(number))
+                    for block in _slices(read(number), has_low_priority()):
+                        tls.sendall(block)
         except (MeshinferError, OSError, struct.error):  # the dialler notices that the channel has ended
             pass
         finally:
@@ -177,7 +183,7 @@ class PieceChannel:
             PeerLost: the other node cannot send it.
             OSError: the connection broke, or is silent.
         """
-        total = length
+        total, yields = length, has_low_priority()
         while length:
             began = time.monotonic()
             block, filled = self._buffer[:length], 0
@@ -186,8 +192,10 @@ class PieceChannel:
                 if count == 0:
                     raise PeerLost("the other node closed the channel")
                 filled += count
+                if yields:  # after one TLS record of 16 KiB
+                    os.sched_yield()
             self.received_bytes += filled
-            yield block
+            yield from _slices(block, yields)
             length -= filled
             seconds = time.monotonic() - began
             self._measured_seconds += seconds
@@ -216,6 +224,16 @@ class PieceChannel:
     def close(self) -> None:
         with suppress(OSError):
             self._secure.close()
+
+
+def _slices(data: memoryview, yields: bool) -> Iterator[memoryview]:
+    """All of `data` at once, or, with `yields`, in slices after each of which other processes may run."""
+    if not yields:
+        yield data
+        return
+    for start in range(0, len(data), _SLICE_BYTES):
+        yield data[start : start + _SLICE_BYTES]
+        os.sched_yield()
 
 
 def _receive(tls: ssl.SSLSocket, length: int) -> bytes | None:

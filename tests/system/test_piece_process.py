@@ -9,6 +9,7 @@ from typing import Any
 
 import psutil
 import pytest
+import trio
 from layers_kit import Node
 
 from meshinfer.base.errors import MeshinferError
@@ -64,6 +65,22 @@ async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, Mode
     ben.exchange.parts = PartStore(ben.store.root)  # as after a restart
     part = await ben.fetch(info, 0, 2)
     assert part.layers() == ((0, 2),)
+    assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
+
+
+@pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs the priorities of sessions that Linux has")
+async def test_layers_come_whole_with_a_low_priority(nodes: tuple[Node, Node, ModelInfo]) -> None:
+    anna, ben, info = nodes
+    await ben.fetch(info, 0, 1)
+    priorities = [Path(f"/proc/{process.pid}/autogroup") for process in processes()]
+    with trio.fail_after(60):
+        while not all(path.read_text().endswith(f"nice {piece_process.NICE}\n") for path in priorities):
+            for node in (anna, ben):  # without root, Linux accepts ten changes a second
+                assert isinstance(node.server, PieceProcess)
+                assert node.server.is_running
+                node.server.give_way(is_answering=True)
+            await trio.sleep(0.05)
+    part = await ben.fetch(info, 0, 2)
     assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
-from meshinfer.serving.model_files.right_of_way import gives_way
+from meshinfer.serving.model_files.right_of_way import LINGER_SECONDS, RightOfWay
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat
@@ -24,6 +24,10 @@ def card(state: SeatState, sessions: int = 0, progress: float = 1.0) -> NodeCard
 IDLE, ANSWERING, LOADING = card("ready"), card("ready", sessions=1), card("loading", progress=0.5)
 
 
+def gives_way(model_id: ModelId, own_card: NodeCard, senders: list[NodeCard]) -> bool:
+    return RightOfWay().gives_way(model_id, own_card, senders, now=0.0)
+
+
 @pytest.mark.parametrize("model_id", [SERVED, OTHER])
 def test_a_transfer_gives_way_to_answers_at_both_ends(model_id: ModelId) -> None:
     assert not gives_way(model_id, IDLE, [IDLE, IDLE])
@@ -37,3 +41,17 @@ def test_layers_for_which_a_seat_waits_do_not_give_way(own: NodeCard) -> None:
     assert not gives_way(SERVED, both, [ANSWERING])
     assert not gives_way(DRAFT, both, [ANSWERING])
     assert gives_way(OTHER, both, [IDLE])
+
+
+def test_a_transfer_stays_slow_between_two_answers() -> None:
+    right, own = RightOfWay(), node_card("own")
+    assert right.gives_way(OTHER, own, [ANSWERING], now=0.0)
+    assert right.gives_way(OTHER, own, [IDLE], now=LINGER_SECONDS - 1)
+    assert not right.gives_way(OTHER, own, [node_card("other")], now=LINGER_SECONDS - 1)
+    assert not right.gives_way(OTHER, own, [IDLE], now=LINGER_SECONDS)
+
+
+def test_a_session_counts_before_the_card_shows_it() -> None:
+    right = RightOfWay()
+    right.note_session(IDLE.node_id, now=0.0)
+    assert right.gives_way(OTHER, IDLE, [], now=0.0)

@@ -19,6 +19,8 @@ from meshinfer.wire.messages import ModelChunkRequest, ModelInfo
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.25
+SLOW_LOOK_SECONDS = 1.0
+"""For a download that nothing waits for. Each look takes the agent 3 ms, which a runner on the same core then waits."""
 _CALLS_AT_ONCE = 6
 
 
@@ -32,7 +34,7 @@ async def fetch_from_all(
 ) -> DownloadOutcome:
     """Fetch pieces from all these nodes at once, as far as they have them.
 
-    `report` is called several times a second with the number of bytes that have arrived. The engine learns of them too.
+    `report` is called at least once a second with the number of bytes that have arrived. The engine learns of them too.
     `network_share` is called as often, and returns the share of the time in which to receive from now on.
 
     Raises:
@@ -43,8 +45,9 @@ async def fetch_from_all(
     try:
         is_over = False
         while not is_over:
+            seconds = LOOK_SECONDS if download.network_share == 1 else SLOW_LOOK_SECONDS
             is_over = await trio.to_thread.run_sync(
-                download.wait, LOOK_SECONDS, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+                download.wait, seconds, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
             )
             report(download.received_bytes)
             download.network_share = network_share()

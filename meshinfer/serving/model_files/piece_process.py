@@ -23,11 +23,11 @@ import threading
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError, PeerLost
 from meshinfer.base.threads import pause
+from meshinfer.base.time_slices import set_session_nice
 from meshinfer.base.units import MIB
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of
@@ -60,7 +60,7 @@ ANSWER_SECONDS = 60.0
 
 
 class PieceProcess(PieceTransfers):
-    """As `PieceTransfers`, in the process. All methods may be called from any thread, and block."""
+    """As `PieceTransfers`, in the process. All methods may be called from any thread. Most of them block."""
 
     def __init__(self, bind_host: str) -> None:
         super().__init__(bind_host)
@@ -72,8 +72,17 @@ class PieceProcess(PieceTransfers):
         self._connection: socket.socket | None = None
         self._wanted_nice = self._nice = 0
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the process exists. Does not block."""
+        process = self._process
+        return process is not None and process.poll() is None
+
     def give_way(self, is_answering: bool) -> None:
-        """Have the process take only the processor time that runners leave, or its usual share if this node does not answer."""
+        """Have the process take only the processor time that runners leave, or its usual share if this node does not answer.
+
+        Does not block.
+        """
         self._wanted_nice = NICE if is_answering else 0
         if self._calling.acquire(blocking=False):  # else the next call does it
             try:
@@ -155,13 +164,10 @@ class PieceProcess(PieceTransfers):
         return ours
 
     def _set_priority(self) -> None:
-        """Linux gives each session the same share of the processor, whatever the priorities of its processes. So the session,
-        which is the process's own, gets one. Unlike that of a process it can be raised again.
-        """
-        if self._process is not None and self._nice != self._wanted_nice:
-            with contextlib.suppress(OSError):  # another system; or other programs did the same at this moment
-                Path(f"/proc/{self._process.pid}/autogroup").write_text(str(self._wanted_nice), encoding="ascii")
-                self._nice = self._wanted_nice
+        """The process has a session of its own."""
+        nice = self._wanted_nice
+        if self._process is not None and self._nice != nice and set_session_nice(self._process.pid, nice):
+            self._nice = nice
 
     def _end(self) -> None:
         if self._connection is not None:

@@ -1,25 +1,41 @@
-"""Decides when transfers of model files leave the network to answers. Pure."""
+"""Decides when transfers of model files leave the network and the processor to answers. Pure."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.topology.card import NodeCard
 
+LINGER_SECONDS = 10.0
+"""A node counts as answering for this long after its last session. Clients ask again after a moment, and a card that was made
+in that moment is valid for up to 6 s."""
 
-def is_answering(card: NodeCard) -> bool:
-    """Whether an answer runs in any stage on this node."""
-    return any(seat.sessions for seat in card.seats)
 
+class RightOfWay:
+    """Remembers when nodes last had a session in any of their stages."""
 
-def gives_way(model_id: ModelId, own_card: NodeCard, senders: Iterable[NodeCard]) -> bool:
-    """Whether this node should fetch files of the model slowly, because an answer runs here or on a node that sends them.
+    def __init__(self) -> None:
+        self._answered_at: dict[NodeId, float] = {}
 
-    It should not if a seat here waits for them: then requests do too, or an answer that was interrupted.
-    """
-    placements = {placement.placement_id: placement for placement in own_card.placements}
-    loading = (placements.get(seat.placement_id) for seat in own_card.seats if seat.loads)
-    if any(placement and model_id in (placement.model_id, placement.draft) for placement in loading):
-        return False
-    return any(is_answering(card) for card in (own_card, *senders))
+    def note_session(self, node_id: NodeId, now: float) -> None:
+        self._answered_at[node_id] = now
+
+    def is_answering(self, node_id: NodeId, now: float) -> bool:
+        return now < self._answered_at.get(node_id, -math.inf) + LINGER_SECONDS
+
+    def gives_way(self, model_id: ModelId, own_card: NodeCard, senders: Iterable[NodeCard], now: float) -> bool:
+        """Whether this node should fetch files of the model slowly, because it answers, or a node that sends them does.
+
+        It should not if a seat here waits for them: then requests do too, or an answer that was interrupted.
+        """
+        cards = (own_card, *senders)
+        for card in cards:
+            if any(seat.sessions for seat in card.seats):
+                self.note_session(card.node_id, now)
+        placements = {placement.placement_id: placement for placement in own_card.placements}
+        loading = (placements.get(seat.placement_id) for seat in own_card.seats if seat.loads)
+        if any(placement and model_id in (placement.model_id, placement.draft) for placement in loading):
+            return False
+        return any(self.is_answering(card.node_id, now) for card in cards)

@@ -149,6 +149,11 @@ class SeatService:
         """See `SeatLedger.next_epoch`."""
         return self._ledger.next_epoch(instance_id)
 
+    @property
+    def has_sessions(self) -> bool:
+        """Whether a session runs or waits at any seat of this node."""
+        return any(each.sessions for each in self._ledger.reports())
+
     def sessions(self, instance: Instance) -> int:
         """Sessions that run or wait at this node's seats of an instance."""
         key = instance.instance_id, instance.epoch
