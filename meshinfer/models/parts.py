@@ -110,6 +110,36 @@ def read_description(path: Path) -> tuple[ModelInfo, PieceIndex] | None:
     return found.info, found.index
 
 
+class PieceVerifier:
+    """Compares pieces with their checksums, each once as long as its file is unchanged."""
+
+    def __init__(self) -> None:
+        self._intact: dict[Path, tuple[tuple[int, int, int], set[Piece]]] = {}
+        """For each file: its status, and the pieces that were verified while it had that status."""
+
+    def damaged(self, stored: StoredPieces, pieces: Sequence[Piece], watch: ProgressObserver) -> Iterator[Piece]:
+        """Those of `pieces` whose bytes are wrong or cannot be read."""
+        buffer, done, total = piece_buffer(), 0, sum(piece.length for piece in pieces)
+        for piece in pieces:
+            done += piece.length
+            intact = self._known_intact(stored.path(piece))
+            if piece not in intact:
+                if is_intact(stored, piece, buffer):
+                    intact.add(piece)
+                else:
+                    yield piece
+                watch(f"verifying {piece.file}", done, total)
+
+    def _known_intact(self, path: Path) -> set[Piece]:
+        try:
+            status = status_of(path)
+        except OSError:
+            return set()
+        if path not in self._intact or self._intact[path][0] != status:
+            self._intact[path] = status, set()
+        return self._intact[path][1]
+
+
 class ModelPart:
     """Some pieces of one model. Threads may write different pieces at once."""
 
@@ -130,8 +160,7 @@ class ModelPart:
         """The result of `_missing_uses` for these held pieces."""
         self._unchecked = set[int]() if is_new else {piece.number for piece in index.pieces}
         """Pieces whose bytes on the disk this process has not compared with their checksums."""
-        self._verified: dict[int, tuple[int, int, int]] = {}
-        """The status of each piece's file when `drop_damaged` last read the piece."""
+        self._verifier = PieceVerifier()
 
     def path(self, piece: Piece) -> Path:
         return self.files / piece.file
@@ -200,27 +229,12 @@ class ModelPart:
         return [piece for piece in wanted if piece.number not in held]
 
     def drop_damaged(self, pieces: Sequence[Piece], watch: ProgressObserver) -> None:
-        """Verify the held pieces among `pieces` again, and drop the damaged ones. Call this before a load.
-
-        A piece is skipped if its file has not changed since the last call verified it.
-        """
+        """Verify the held pieces among `pieces` again, and drop the damaged ones. Call this before a load."""
         with self._lock:
             trusted = [piece for piece in pieces if piece.number in self._held and piece.number not in self._unchecked]
-        buffer, done, total = piece_buffer(), 0, sum(piece.length for piece in trusted)
-        for piece in trusted:
-            done += piece.length
-            try:
-                status = status_of(self.path(piece))
-            except OSError:
-                status = None
-            if status and self._verified.get(piece.number) == status:
-                continue
-            if status and is_intact(self, piece, buffer):
-                self._verified[piece.number] = status
-            else:
-                with self._lock:
-                    self._held.discard(piece.number)
-            watch(f"verifying {piece.file}", done, total)
+        for piece in self._verifier.damaged(self, trusted, watch):
+            with self._lock:
+                self._held.discard(piece.number)
 
     def _check(self, piece: Piece, buffer: memoryview) -> None:
         if is_intact(self, piece, buffer):

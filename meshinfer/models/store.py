@@ -35,8 +35,8 @@ from meshinfer.models.disk import directory_name, disk_errors, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.filenames import MANIFEST, stored_name
 from meshinfer.models.manifest import FORMAT, Manifest, check_info, decode_manifest, encode_manifest
-from meshinfer.models.parts import PartStore, is_intact
-from meshinfer.models.pieces import Piece, PieceIndex, piece_buffer
+from meshinfer.models.parts import PartStore, PieceVerifier
+from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.shared_files import WholeModel, read_index, write_index
@@ -115,8 +115,7 @@ class ModelStore:
         self.root = root
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
-        self._intact: dict[Path, tuple[tuple[int, int, int], set[Piece]]] = {}
-        """For each file: its status, and the pieces that were verified while it had that status."""
+        self._verifier = PieceVerifier()
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -210,20 +209,10 @@ class ModelStore:
         whole = self.with_index(model_id)
         if whole is None:
             return
-        pieces, buffer = choose(whole.index), piece_buffer()
-        done, total = 0, sum(piece.length for piece in pieces)
-        for piece in pieces:
-            path = whole.path(piece)
-            status = status_of(path)
-            if path not in self._intact or self._intact[path][0] != status:
-                self._intact[path] = status, set()
-            intact = self._intact[path][1]
-            done += piece.length
-            if piece not in intact:
-                if not is_intact(whole, piece, buffer):
-                    raise _damaged(model_id, f"{path} is damaged after byte {piece.offset}", "the file that was pulled")
-                intact.add(piece)
-                watch(f"verifying {piece.file}", done, total)
+        for piece in self._verifier.damaged(whole, choose(whole.index), watch):
+            raise _damaged(
+                model_id, f"{whole.path(piece)} is damaged after byte {piece.offset}", "the file that was pulled"
+            )
 
     def read_chunk(self, request: ModelChunkRequest) -> ModelChunk:
         """Read a range of a file for a peer. Only files in the manifest can be read, so a peer cannot choose a path.
