@@ -1,11 +1,12 @@
 """How much a transfer of weights delays answers and control messages on the same cable.
 
-    python -m scripts.bench.busy_cable DIRECTORY [--cable 1gbit] [--rounds 3]          (needs root, for namespaces)
+    python -m scripts.bench.busy_cable DIRECTORY [--cable 1gbit] [--rounds 20]         (needs root, for namespaces)
 
 Two machines (`scripts.bench.wires`) share the small model, so each token crosses the cable twice. In each round, answers run for
 some seconds, and then as long while one machine fetches a model of 1 GB from the other. A control message goes to the other agent and
 back; it shares its connection and event loop with gossip. A small packet that only shares the cable shows how much of the
 rest is due to queues in front of it. Each machine has half of the cores; the kernel's part of a transfer runs on any of them.
+The ratio of the two phases has a 95 % interval, which comes from resampling whole rounds.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import shutil
 import socket
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
@@ -33,12 +35,15 @@ from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.large_model import MODEL as LARGE
 from scripts.bench.large_model import make_in_process
-from scripts.bench.wires import Cable, enter, machines
+from scripts.bench.wires import Cable, compile_kernels, enter, machines
 
 SMALL = "smollm2-135m"
 PAIR = ("alpha", "beta")
 PHASE_SECONDS = 10.0
+SETTLE_SECONDS = 2.0
+"""After a transfer, until its last piece is stored. This time counts for neither phase."""
 PAUSE_SECONDS = 0.05
+RESAMPLES = 1000
 PATIENCE_SECONDS = 300.0
 BETA = ("10.78.0.2", 7000)
 """Beta's address on the cable, and a port for packets."""
@@ -100,8 +105,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path)
     parser.add_argument("--cable", default="1gbit")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=20)
     given = parser.parse_args()
+    compile_kernels()
     model = make_in_process(given.directory, layers=6)
     small = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
     pull(SMALL, ModelStore(small), lambda _: None)
@@ -137,6 +143,7 @@ def main() -> None:
             fetching.start()
             fetching.join()
             shutil.rmtree(Path(homes, "beta", "models", LARGE.replace("/", "--")), ignore_errors=True)
+            time.sleep(SETTLE_SECONDS)
         samples.is_over = True
         for thread in threads:
             thread.join()
@@ -147,16 +154,33 @@ def main() -> None:
         "packet, there and back": samples.packets,
     }
     for what, found in measured.items():
-        for phase in ("alone", "during a transfer"):
-            rounds = [times for (during, _), times in found.items() if during == phase]
-            medians, p99s = (_shown(rounds, share) for share in (0.5, 0.99))
-            print(f"{what}, {phase}: median {medians}, p99 {p99s}, {sum(map(len, rounds))} samples")
+        pairs = [(found["alone", number], found["during a transfer", number]) for number in range(given.rounds)]
+        alone, during = zip(*pairs, strict=True)
+        print(f"{what}: {sum(map(len, alone))} samples alone, {sum(map(len, during))} during a transfer")
+        for name, share in (("median", 0.5), ("p99", 0.99)):
+            print(f"  {name}: {_shown(alone, share)}, {_shown(during, share)}, ratio {_shown_ratio(pairs, share)}")
 
 
-def _shown(rounds: list[list[float]], share: float) -> str:
+def _quantile(rounds: Iterable[list[float]], share: float) -> float:
+    times = sorted(chain(*rounds))
+    return times[int(len(times) * share)]
+
+
+def _shown(rounds: Sequence[list[float]], share: float) -> str:
     """A quantile of all rounds together, and the range of the same quantile of each round."""
-    whole, *each = (1e3 * sorted(times)[int(len(times) * share)] for times in (list(chain(*rounds)), *rounds))
-    return f"{whole:.1f} ms ({min(each):.1f} to {max(each):.1f})"
+    each = [1e3 * _quantile([times], share) for times in rounds]
+    return f"{1e3 * _quantile(rounds, share):.1f} ms ({min(each):.1f} to {max(each):.1f})"
+
+
+def _shown_ratio(pairs: Sequence[tuple[list[float], list[float]]], share: float) -> str:
+    """A quantile during transfers over the same one alone, and its 95 % interval."""
+
+    def ratio(chosen: Sequence[tuple[list[float], list[float]]]) -> float:
+        alone, during = zip(*chosen, strict=True)
+        return _quantile(during, share) / _quantile(alone, share)
+
+    resampled = [[ratio(random.choices(pairs, k=len(pairs))) for _ in range(RESAMPLES)]]
+    return f"{ratio(pairs):.2f} ({_quantile(resampled, 0.025):.2f} to {_quantile(resampled, 0.975):.2f})"
 
 
 def _place(url: str) -> None:

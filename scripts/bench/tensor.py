@@ -30,7 +30,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.prediction import SETTLE_SECONDS, Client, wait_until
-from scripts.bench.wires import Cable, Pair, machines
+from scripts.bench.wires import Cable, Pair, compile_kernels, machines
 
 MODEL = "bench/large"
 DIRECTORY = Path("/tmp/meshinfer-bench-tensor")
@@ -70,8 +70,7 @@ def main() -> None:
 def prepare(directory: Path) -> None:
     """Make the model, with the tokenizer of the small one."""
     directory.mkdir(exist_ok=True)
-    # Compiles the CPU kernels, if they are not there yet: on one core, an agent would start too late.
-    subprocess.run([sys.executable, "-m", "meshinfer.runner", "accelerator"], check=True, capture_output=True)
+    compile_kernels()
     if ModelStore(directory / "store").info(ModelId(MODEL)):
         return
     small = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"

@@ -18,6 +18,7 @@ import os
 import select
 import struct
 import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -90,6 +91,11 @@ def machines(names: Sequence[str], cables: Mapping[Pair, Cable]) -> Generator[di
             relay.end()
         for space in spaces.values():  # this deletes the cables, too
             subprocess.run(["ip", "netns", "delete", space], check=False, capture_output=True)
+
+
+def compile_kernels() -> None:
+    """Compile the CPU kernels, if they are not there yet. On a machine with one core, an agent would start too late."""
+    subprocess.run([sys.executable, "-m", "meshinfer.runner", "accelerator"], check=True, capture_output=True)
 
 
 def enter(space: str) -> None:
