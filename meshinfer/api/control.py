@@ -40,7 +40,14 @@ from meshinfer.api.model_names import mesh_name
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.node_names import node_named
 from meshinfer.api.placements import placement_from_json, placement_to_json
-from meshinfer.api.previews import declined_to_json, download_to_json, losses_to_json, preview_to_json, refusal_to_json
+from meshinfer.api.previews import (
+    declined_to_json,
+    download_to_json,
+    layers_to_json,
+    losses_to_json,
+    preview_to_json,
+    refusal_to_json,
+)
 from meshinfer.api.validation import bad_parameter, what_is
 from meshinfer.base.errors import (
     BadInput,
@@ -162,10 +169,12 @@ class ControlApi:
 
     @described(answer=LossesAnswer)
     async def _losses(self, request: Request) -> Response:
-        """By node, the models and instances that would be lost with it."""
+        """By node, the models and instances that would be lost with it; and the layers that no live node has."""
         del request
-        losses = await self._backend.losses()
-        return await json_made_in_thread(lambda: {"losses": losses_to_json(losses)})
+        losses, lost = await self._backend.losses(), await self._backend.lost_layers()
+        return await json_made_in_thread(
+            lambda: {"losses": losses_to_json(losses), "lost_layers": layers_to_json(lost)}
+        )
 
     @described(answer=StateAnswer)
     async def _state(self, request: Request) -> Response:

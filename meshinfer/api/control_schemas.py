@@ -78,11 +78,13 @@ class StateAnswer(TypedDict):
 
 class LostModels(TypedDict):
     models: list[str]
+    layers: dict[str, list[tuple[int, int]]]
     instances: list[dict[str, Any]]
 
 
 class LossesAnswer(TypedDict):
     losses: dict[str, LostModels]
+    lost_layers: dict[str, list[tuple[int, int]]]
 
 
 class PreviewsAnswer(TypedDict):

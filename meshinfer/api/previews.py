@@ -10,7 +10,7 @@ import msgspec
 from meshinfer.api.placements import INSTANCE_META, SHARDING, placement_to_json
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.downloads import HubDownload
-from meshinfer.planning.plan import Declined, NodeLoss, Plan, Preview, Refusal, SeatMemory, memory_to_json
+from meshinfer.planning.plan import Declined, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory, memory_to_json
 from meshinfer.planning.prediction import Prediction
 
 ASSUMED_DOWNLOAD_RATE = 12.5e6
@@ -68,9 +68,18 @@ def prediction_to_json(prediction: Prediction) -> dict[str, Any]:
 def losses_to_json(losses: tuple[NodeLoss, ...]) -> dict[NodeId, Any]:
     """What would be lost, by node."""
     return {
-        loss.node_id: {"models": loss.models, "instances": [msgspec.to_builtins(lost) for lost in loss.instances]}
+        loss.node_id: {
+            "models": loss.models,
+            "layers": layers_to_json(loss.only_copies),
+            "instances": [msgspec.to_builtins(lost) for lost in loss.instances],
+        }
         for loss in losses
     }
+
+
+def layers_to_json(layers: Iterable[ModelLayers]) -> dict[ModelId, Any]:
+    """Half-open ranges of layers, by model."""
+    return {each.model_id: each.ranges for each in layers}
 
 
 def declined_to_json(declined: Declined) -> dict[str, Any]:

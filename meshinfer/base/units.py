@@ -1,14 +1,16 @@
-"""Parse and format amounts of bytes and durations for people."""
+"""Parse and format amounts of bytes, durations and ranges of layers for people."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from meshinfer.base.errors import BadInput
 
 KIB = 1024
 MIB = 1024**2
 GIB = 1024**3
+_SHOWN_RANGES = 8
 
 _UNITS = {
     "": 1,
@@ -107,6 +109,13 @@ def format_bytes(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" or abs(count) >= 100 else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.2f} GiB"
+
+
+def format_layers(ranges: Sequence[Sequence[int]]) -> str:
+    """Half-open ranges as `layer 7` or `layers 0 to 3, 7`."""
+    shown = [f"{start} to {end - 1}" if end > start + 1 else str(start) for start, end in ranges[:_SHOWN_RANGES]]
+    noun = "layer" if sum(end - start for start, end in ranges) == 1 else "layers"
+    return f"{noun} {', '.join(shown)}{' and more' if len(ranges) > _SHOWN_RANGES else ''}"
 
 
 def format_seconds(seconds: float) -> str:

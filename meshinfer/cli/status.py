@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from meshinfer.base.units import format_bytes, format_seconds
+from meshinfer.base.units import format_bytes, format_layers, format_seconds
 from meshinfer.cli.asked_agent import agent_url
 from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption
@@ -31,17 +31,20 @@ def status(
 ) -> None:
     """Show nodes, links and instances, as one agent sees them."""
     from meshinfer.cli.agent_client import get
+    from meshinfer.planning.preview_texts import layers_lost
 
     url = agent_url(api, home)
     topology = get(url, api_key, "/topology")
     instances = get(url, api_key, "/instance")["instances"]
     here = get(url, api_key, "/node_id")
-    losses = get(url, api_key, "/topology/losses")["losses"]
+    at_risk = get(url, api_key, "/topology/losses")
     if as_json:
-        print_json({"node_id": here, "topology": topology, "instances": instances, "losses": losses})
+        print_json({"node_id": here, "topology": topology, "instances": instances, **at_risk})
         return
     out.print(mesh(topology, instances, here, home), crop=False)
-    if len(topology["nodes"]) > 1 and losses:
+    for model_id, ranges in at_risk.get("lost_layers", {}).items():
+        out.print("", Text(printable(with_home(layers_lost(model_id, ranges), home)), style="red"), sep="\n")
+    if len(topology["nodes"]) > 1 and (losses := at_risk["losses"]):
         out.print("", *(Text(printable(line)) for line in lost_with(losses, topology["nodes"])), sep="\n", crop=False)
 
 
@@ -151,6 +154,7 @@ def layers_of(instance: Any, nodes: dict[str, Any]) -> RenderableType:
     named = f"instance {instance['instance_id']} epoch {instance['epoch']}"
     encoding = placement.get("activations", "exact")  # an agent of the first release does not tell
     sent = "" if encoding == "exact" else f", activations as {encoding}"
+    draft = f", draft {placement['draft']}" if placement.get("draft") else ""
     # libp2p: the usual, direct one.
     channel = "" if placement["channel"] == "libp2p" else f" over {placement['channel']} (not encrypted)"
     heading = Text.assemble(
@@ -158,7 +162,7 @@ def layers_of(instance: Any, nodes: dict[str, Any]) -> RenderableType:
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
         "" if state in {"ready", "broken"} else f" {instance['progress']:.0%}",
-        (f"  {placement['strategy']}{channel}{sent}, {reserved}, {named}", "dim"),
+        (f"  {placement['strategy']}{channel}{sent}{draft}, {reserved}, {named}", "dim"),
     )
     rows: list[RenderableType] = [heading]
     if instance["error"]:
@@ -207,8 +211,10 @@ def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
     lines: list[str] = []
     for node_id, loss in losses.items():
         name = name_of(node_id, nodes)
-        if loss["models"]:
-            lines.append(f"{name} has the only copy of layers of {', '.join(loss['models'])}")
+        lines += [
+            f"{name} has the only copy of {format_layers(ranges)} of {model_id}"
+            for model_id, ranges in loss.get("layers", {}).items()
+        ]
         lines += [
             f"{lost['model_id']} could not be placed again without {name}: {lost['explanation']}"
             for lost in loss["instances"]

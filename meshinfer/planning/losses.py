@@ -11,7 +11,7 @@ from meshinfer.planning.downloads import as_if_everywhere
 from meshinfer.planning.fitting_context import fits_in_order
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import LostInstance, NodeLoss
+from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
 from meshinfer.planning.planner import plan
 from meshinfer.planning.stored_layers import has_some, missing_layers, stores
 from meshinfer.planning.workload import Constraints, Workload
@@ -46,7 +46,8 @@ def losses(
     copies = only_copies(topology, {card.model_id: card for card in (*cards, *(each.card for each in placed))})
     found: list[NodeLoss] = []
     for node in topology.nodes:
-        models = copies.get(node.node_id, ())
+        layers = copies.get(node.node_id, ())
+        models = tuple(each.model_id for each in layers)
         instances = tuple(
             lost
             for each in placed
@@ -54,21 +55,27 @@ def losses(
             and (lost := _lost(each, node.node_id, topology, models, prefill_chunk_tokens))
         )
         if models or instances:
-            found.append(NodeLoss(node.node_id, models, instances))
+            found.append(NodeLoss(node.node_id, layers, instances))
     return tuple(found)
 
 
-def only_copies(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> Mapping[NodeId, tuple[ModelId, ...]]:
-    """By node, the models of which no other node has all files that this one has."""
-    found: dict[NodeId, tuple[ModelId, ...]] = {}
+def only_copies(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> Mapping[NodeId, tuple[ModelLayers, ...]]:
+    """By node, the layers whose files no other node has. Models that are incomplete already are left out."""
+    found: dict[NodeId, tuple[ModelLayers, ...]] = {}
     for model_id, card in sorted(cards.items()):
         holders = [node for node in topology.nodes if has_some(node, card)]
         if missing_layers(holders, card) or sum(stores(node, card, 0, card.layer_count) for node in holders) > 1:
             continue
         for node in holders:
-            if missing_layers([other for other in holders if other is not node], card):
-                found[node.node_id] = (*found.get(node.node_id, ()), model_id)
+            if lost := missing_layers([other for other in holders if other is not node], card):
+                found[node.node_id] = (*found.get(node.node_id, ()), ModelLayers(model_id, lost))
     return found
+
+
+def lost_layers(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> tuple[ModelLayers, ...]:
+    """The layers of these models whose files no node has."""
+    missing = ((model_id, missing_layers(topology.nodes, card)) for model_id, card in sorted(cards.items()))
+    return tuple(ModelLayers(model_id, ranges) for model_id, ranges in missing if ranges)
 
 
 def _lost(

@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 from meshinfer.base.bounds import at_least, finite, sized
+from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.base.wire_ids import WireModelId, WireNodeId
 from meshinfer.planning.downloads import Fetch, HubDownload
 from meshinfer.planning.prediction import Prediction
+from meshinfer.topology.card import Count
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
 
@@ -100,13 +102,26 @@ class LostInstance:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelLayers:
+    """Some layers of a model."""
+
+    model_id: WireModelId
+    ranges: Annotated[tuple[tuple[Count, Count], ...], sized(1, 4096)]
+    """Half-open."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeLoss:
     """What the mesh would lose with a node."""
 
     node_id: WireNodeId
-    models: Annotated[tuple[WireModelId, ...], sized(0, 64)]
-    """Models of which it has files that no other node has."""
+    only_copies: Annotated[tuple[ModelLayers, ...], sized(0, 64)]
+    """Layers whose files no other node has."""
     instances: Annotated[tuple[LostInstance, ...], sized(0, 64)]
+
+    @property
+    def models(self) -> tuple[ModelId, ...]:
+        return tuple(each.model_id for each in self.only_copies)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from meshinfer.base.ids import NodeId
-from meshinfer.base.units import format_bytes, format_seconds
+from meshinfer.base.units import format_bytes, format_layers, format_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Declined, Plan, Refusal, SeatMemory
 from meshinfer.planning.prediction import Prediction
@@ -517,15 +517,18 @@ def none_allowed(topology: Topology, constraints: Constraints) -> str:
     )
 
 
+def layers_lost(model_id: str, missing: Sequence[Sequence[int]]) -> str:
+    """No node has the files of these ranges of layers."""
+    return (
+        f"No live node has the files of {format_layers(missing)} of {model_id}. Start the node that had them, or run "
+        f"`meshinfer models pull {model_id} --spread`, which fetches what is missing."
+    )
+
+
 def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[int, int]] = ()) -> str:
     """No node has the model's files with this digest, or those of the `missing` ranges of layers."""
     if missing and missing[0] != (0, card.layer_count):
-        ranges = ", ".join(f"{start} to {end - 1}" if end > start + 1 else str(start) for start, end in missing[:8])
-        layers = "layer" if sum(end - start for start, end in missing) == 1 else "layers"
-        return (
-            f"No live node has the files of {layers} {ranges} of {card.model_id}. Start the node that had them, or run "
-            f"`meshinfer models pull {card.model_id} --spread`, which fetches what is missing."
-        )
+        return layers_lost(card.model_id, missing)
     others = [node.node_id for node in topology.nodes if any(held.model_id == card.model_id for held in node.models)]
     other = f" ({names(topology, others)} {_hold(others)} another revision)" if others else ""
     return (

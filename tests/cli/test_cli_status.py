@@ -159,12 +159,24 @@ def test_what_would_be_lost_with_a_node_is_told_once():
     lost = {"instance_id": "i", "need_bytes": 9, "free_bytes": 8}
     large = {**lost, "model_id": "large", "explanation": "it needs 9 GiB, and 8 GiB would be free"}
     alone = {**lost, "model_id": "rare", "explanation": "no other node has all its files"}
-    losses = {"a": {"models": ["rare", "tiny"], "instances": [alone, large]}, "b": {"models": [], "instances": [large]}}
+    layers = {"rare": [[0, 4], [7, 8]], "tiny": [[2, 3]]}
+    losses = {
+        "a": {"models": list(layers), "layers": layers, "instances": [alone, large]},
+        "b": {"models": [], "layers": {}, "instances": [large]},
+    }
     assert lost_with(losses, {"a": node("anna"), "b": node("ben")}) == [
-        "anna has the only copy of layers of rare, tiny",
+        "anna has the only copy of layers 0 to 3, 7 of rare",
+        "anna has the only copy of layer 2 of tiny",
         "large could not be placed again without anna: it needs 9 GiB, and 8 GiB would be free",
         "large could not be placed again without ben: it needs 9 GiB, and 8 GiB would be free",
     ]
+
+
+def test_a_draft_model_is_shown():
+    loaded = instance("ready", seat("idA", 0, 3), seat("idB", 3, 6))
+    assert "draft" not in shown(mesh(MESH, [loaded]))
+    loaded["placement"]["draft"] = "owner/small"
+    assert "draft owner/small" in shown(mesh(MESH, [loaded]))
 
 
 def test_encoding_of_activations_is_shown_unless_it_is_exact():

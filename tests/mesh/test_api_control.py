@@ -140,7 +140,10 @@ async def test_an_invalid_placement_request_is_unprocessable(tmp_path: Path, bod
 async def test_what_would_be_lost_with_each_node(tmp_path: Path):
     async with running(tmp_path) as server:
         answer = (await server.http("GET", "/topology/losses")).json()
-    assert answer == {"losses": {NODE_IDS[0]: {"models": [MODEL], "instances": []}}}
+    assert answer == {
+        "losses": {NODE_IDS[0]: {"models": [MODEL], "layers": {MODEL: [[0, 2], [4, 5]]}, "instances": []}},
+        "lost_layers": {"fake/spread": [[3, 4]]},
+    }
 
 
 async def test_a_modified_placement_is_rejected(tmp_path: Path):

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.losses import PlacedModel, losses, only_copies
+from meshinfer.planning.losses import PlacedModel, losses, lost_layers, only_copies
+from meshinfer.planning.plan import ModelLayers
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
@@ -59,7 +60,7 @@ def test_a_node_with_files_that_no_other_has():
     whole, also = (MODEL_ID, MODEL_DIGEST), (other.model_id, MODEL_DIGEST)
     cards = [node_card("ada", 10 * GIB, holds=(whole, also)), node_card("bob", 10 * GIB, holds=(whole,))]
     both = {MODEL_ID: CARD, other.model_id: other}
-    assert only_copies(Topology.of(cards, []), both) == {"ada": (other.model_id,)}
+    assert only_copies(Topology.of(cards, []), both) == {"ada": (ModelLayers(other.model_id, ((0, 8),)),)}
 
     alone = Topology.of([cards[0], node_card("bob", 10 * GIB, holds=())], [])
     (loss,) = losses(alone, (placed(alone),), (other,))
@@ -71,11 +72,14 @@ def test_layers_that_other_nodes_store_are_copies():
     def part(start: int, end: int) -> HeldPart:
         return HeldPart(MODEL_ID, MODEL_DIGEST, ((start, end),), 1, 1)
 
+    first, last = ModelLayers(MODEL_ID, ((0, 5),)), ModelLayers(MODEL_ID, ((5, 8),))
     ada = node_card("ada")
     some = [node_card(name, holds=(), parts=(part(*span),)) for name, span in {"bob": (0, 5), "carl": (5, 8)}.items()]
     assert only_copies(Topology.of([ada, *some], []), {MODEL_ID: CARD}) == {}
-    assert only_copies(Topology.of([ada, some[0]], []), {MODEL_ID: CARD}) == {"ada": (MODEL_ID,)}
-    assert only_copies(Topology.of(some, []), {MODEL_ID: CARD}) == {"bob": (MODEL_ID,), "carl": (MODEL_ID,)}
+    assert only_copies(Topology.of([ada, some[0]], []), {MODEL_ID: CARD}) == {"ada": (last,)}
+    assert only_copies(Topology.of(some, []), {MODEL_ID: CARD}) == {"bob": (first,), "carl": (last,)}
+    assert lost_layers(Topology.of(some, []), {MODEL_ID: CARD}) == ()
+    assert lost_layers(Topology.of(some[:1], []), {MODEL_ID: CARD}) == (last,)
 
 
 def test_an_instance_that_would_fit_with_fewer_sessions_is_not_lost():

@@ -1,36 +1,46 @@
 // What the mesh would lose with each node that cannot be spared: good to know before a lid is closed.
+// Also the layers that it has lost already.
 
 import { call } from "./api.js";
-import { listed, shortModel } from "./format.js";
+import { layerRanges, shortModel } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
 
 export function Losses() {
   const { nodes, models, instances } = useLive();
-  const [losses, setLosses] = useState({});
+  const [{ losses, lost_layers: lost }, setAnswer] = useState({ losses: {}, lost_layers: {} });
   // The answer depends on who is there, who has which files, and what is loaded.
   const facts = JSON.stringify([
     Object.keys(nodes),
-    Object.values(models).map((model) => model.node_ids),
+    Object.values(models).map((model) => [model.node_ids, model.part_bytes]),
     Object.values(instances).map((instance) => instance.placement.seats),
   ]);
   useEffect(() => {
     const asking = new AbortController();
     call("GET", "topology/losses", undefined, asking.signal).then(
-      (answer) => setLosses(answer.losses),
+      setAnswer,
       () => {}, // the other facts of the panel do not depend on it
     );
     return () => asking.abort();
   }, [facts]);
   const lines = Object.entries(losses).flatMap(([id, loss]) => [
-    ...(loss.models.length > 0 ? [`${nodeName(id)} has the only copy of layers of ${listed(loss.models.map(shortModel))}.`] : []),
+    ...Object.entries(loss.layers).map(([model, ranges]) => `${nodeName(id)} has the only copy of ${layerRanges(ranges)} of ${shortModel(model)}.`),
     ...loss.instances
       .filter((one) => !loss.models.includes(one.model_id))
       .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}`),
   ]);
-  if (lines.length === 0 || Object.keys(nodes).length < 2) return null;
+  const missing = Object.entries(lost).map(
+    ([model, ranges]) =>
+      `No live node has ${layerRanges(ranges)} of ${shortModel(model)}. Start the node that had them, or run \`meshinfer models pull ${model} --spread\`.`,
+  );
+  return html`<${Lines} title="Missing layers" lines=${missing} />
+    <${Lines} title="If a node leaves" lines=${Object.keys(nodes).length > 1 ? lines : []} />`;
+}
+
+function Lines({ title, lines }) {
+  if (lines.length === 0) return null;
   return html`<section>
-    <h2>If a node leaves</h2>
+    <h2>${title}</h2>
     <ul>${lines.map((line) => html`<li key=${line}>${said(line)}</li>`)}</ul>
   </section>`;
 }

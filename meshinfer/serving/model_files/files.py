@@ -18,6 +18,7 @@ import trio
 from meshinfer.base.errors import CorruptModel, DeadlineExceeded, PeerLost, ProtocolError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.units import format_layers
 from meshinfer.models.filenames import PIECES
 from meshinfer.models.own_code import is_code
 from meshinfer.models.parts import ModelPart
@@ -257,7 +258,7 @@ class ModelFiles:
         self, model_id: ModelId, start: int, end: int, progress: Callable[[int, int], None] = lambda _done, _total: None
     ) -> Generator[Callable[[int, int], None]]:
         """`progress` for a fetch of layers `[start, end)`, which is shown while this context is open."""
-        what = f"fetching layers {start} to {end - 1}"
+        what = f"fetching {format_layers([(start, end)])}"
         with self._transfers.running(Transfer(model_id)) as transfer:
 
             def note(done_bytes: int, total_bytes: int) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.units import format_layers
 from meshinfer.planning.stored_layers import spare_copies
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
@@ -38,9 +39,10 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
                 layers = placement.model_digest, start, end
                 if trio.current_time() < retry_at.get(layers, 0.0):
                     continue
-                log.info("copying layers %d to %d of %s, which only one node has", start, end - 1, placement.model_id)
+                what = f"{format_layers([(start, end)])} of {placement.model_id}"
+                log.info("copying %s, which only one node has", what)
                 try:
                     await copy(placement, start, end)
                 except (MeshinferError, OSError) as error:
-                    log.warning("no second copy of layers %d to %d: %s", start, end - 1, error)
+                    log.warning("no second copy of %s: %s", what, error)
                     retry_at[layers] = trio.current_time() + RETRY_SECONDS

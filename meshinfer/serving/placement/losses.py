@@ -7,9 +7,9 @@ from functools import partial
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.planning.losses import PlacedModel, losses
+from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import NodeLoss, Preview
+from meshinfer.planning.plan import ModelLayers, NodeLoss, Preview
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.this_node import ThisNode
 
@@ -17,11 +17,7 @@ from meshinfer.serving.this_node import ThisNode
 async def losses_now(this_node: ThisNode) -> tuple[NodeLoss, ...]:
     """What would be lost with each node that cannot be spared."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
-    cards: dict[ModelId, ModelCard] = {}
-    stored = (held for node in topology.nodes for held in (*node.models, *node.parts, *node.rank_parts))
-    for model_id in sorted({held.model_id for held in stored}):
-        with suppress(MeshinferError):  # its nodes do not answer
-            cards[model_id] = (await this_node.model_cards.get(model_id)).card
+    cards = await _stored_models(this_node)
     placed = tuple(
         PlacedModel(cards[instance.placement.model_id], instance.placement, instance.instance_id)
         for instance in instances
@@ -29,6 +25,23 @@ async def losses_now(this_node: ThisNode) -> tuple[NodeLoss, ...]:
     )
     chunk = this_node.settings.prefill_chunk_tokens
     return await this_node.in_thread(partial(losses, topology, placed, tuple(cards.values()), chunk))
+
+
+async def lost_layers_now(this_node: ThisNode) -> tuple[ModelLayers, ...]:
+    """The layers that no live node has, of models of which some node has other layers."""
+    cards = await _stored_models(this_node)
+    return await this_node.in_thread(partial(lost_layers, this_node.mesh.topology(), cards))
+
+
+async def _stored_models(this_node: ThisNode) -> dict[ModelId, ModelCard]:
+    """The models of which any node has files."""
+    nodes = this_node.mesh.topology().nodes
+    stored = {held.model_id for node in nodes for held in (*node.models, *node.parts, *node.rank_parts)}
+    cards: dict[ModelId, ModelCard] = {}
+    for model_id in sorted(stored):
+        with suppress(MeshinferError):  # its nodes do not answer
+            cards[model_id] = (await this_node.model_cards.get(model_id)).card
+    return cards
 
 
 async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
