@@ -5,7 +5,7 @@
 Each model is loaded on one agent, or in equal parts on several, with several contexts and numbers of sessions. Then all
 sessions come at once, each with a prompt that fills its context but for a few tokens. Afterwards the same number of clients ask
 again and again. Their answers have different lengths and fill the context too, so sessions join and leave while others run.
-Then all ask for long answers, so that their caches reach the end of the context in one batch.
+Then one request has a choice for each session: these grow together, and end together with full caches.
 At last one client asks alone: its prompts are read in the largest chunks, beside the kept caches of its earlier ones.
 Models with random weights are made and stored in DIRECTORY.
 """
@@ -37,8 +37,8 @@ SHAPES = ((512, 1), (2048, 1), (1024, 4))
 ANSWER_TOKENS = 16
 MORE_TOKENS = 48
 """By which the answers of the clients differ."""
-LONG_ANSWER_TOKENS = 384
-"""More than a block by which caches grow."""
+END_TOKENS = (0, 2)
+"""Those that end an answer, in the tokenizer of both models."""
 REQUESTS = 3
 """Of each client."""
 PATIENCE_SECONDS = 900.0
@@ -83,7 +83,7 @@ def _measure(mesh: LocalMesh, name: str, context: int, sessions: int) -> None:
     if sessions > 1:
         lengths = [ANSWER_TOKENS + MORE_TOKENS * number for number in range(sessions)]
         _all_ask(url, model, context, [(lengths[client:] + lengths)[:REQUESTS] for client in range(sessions)])
-        _all_ask(url, model, context, [[LONG_ANSWER_TOKENS]] * sessions)
+        _ask_for_choices(url, model, context, sessions)
         _all_ask(url, model, context, [[ANSWER_TOKENS] * sessions])
     time.sleep(3)  # until the last heartbeat is announced
     instance = f"{url}/instance/{placed.json()['instance_id']}"
@@ -95,6 +95,12 @@ def _measure(mesh: LocalMesh, name: str, context: int, sessions: int) -> None:
         shown = " | ".join(f"{count / MIB:.0f} MiB" for count in (*arrays, promised, peak))
         reserved = f"{seat['start']} to {seat['end'] - 1} | {sessions} × {context} tokens"
         print(f"| {name} | {reserved} | {shown} | {promised / peak - 1:+.1%} |", flush=True)
+
+
+def _ask_for_choices(url: str, model: str, context: int, choices: int) -> None:
+    body = {"model": model, "prompt": [100], "n": choices, "max_tokens": context - 1, "temperature": 1}
+    body["logit_bias"] = dict.fromkeys(END_TOKENS, -100)
+    httpx.post(f"{url}/v1/completions", json=body, timeout=PATIENCE_SECONDS).raise_for_status()
 
 
 def _all_ask(url: str, model: str, context: int, clients: Sequence[Sequence[int]]) -> None:
