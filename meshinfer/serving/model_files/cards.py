@@ -38,7 +38,8 @@ class ModelCards:
         self._topology = topology
         self._local = local
         self._timeout_seconds = timeout_seconds
-        self._remembered: OrderedDict[str, ModelInfo] = OrderedDict()
+        self._remembered: OrderedDict[tuple[ModelId, str], ModelInfo] = OrderedDict()
+        """By id and digest: the same weights may be stored under several ids."""
         transport.serve(MODEL_INFO, self._answer)
 
     def holders(self, model_id: ModelId) -> dict[NodeId, str]:
@@ -71,9 +72,9 @@ class ModelCards:
             raise not_in_mesh(model_id, (held.model_id for card in self._topology().nodes for held in card.models))
         failure: MeshinferError | None = None
         for node_id, digest in holders.items():
-            if digest in self._remembered:
-                self._remembered.move_to_end(digest)
-                return self._remembered[digest]
+            if (model_id, digest) in self._remembered:
+                self._remembered.move_to_end((model_id, digest))
+                return self._remembered[model_id, digest]
             if node_id == self._node_id:
                 if part := self._local_part(model_id):
                     return part
@@ -84,7 +85,7 @@ class ModelCards:
             except MeshinferError as error:
                 failure = error
                 continue
-            self._remembered[info.card.digest] = info
+            self._remembered[model_id, info.card.digest] = info
             while len(self._remembered) > REMEMBERED_CARDS:
                 self._remembered.popitem(last=False)
             return info
