@@ -318,8 +318,11 @@ def _make_serving(
         known = [nodes[node] for node in senders if node in nodes]
         return right_of_way.gives_way(model_id, own_card.card, known, trio.current_time())
 
+    def called(node_id: NodeId) -> str:
+        return mesh.topology().called(node_id)
+
     cards = ModelCards(transport, mesh.call, mesh.topology, store.info, settings.call_timeout_seconds, part_info)
-    exchange = PieceExchange(store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way)
+    exchange = PieceExchange(store, parts, pieces, transport, mesh.call, mesh.best_host, in_use, gives_way, called)
     files = ModelFiles(store, TextCache(settings.home / "text"), cards, transport, mesh.call, exchange, transfers)
     certificate = make_certificate()
 

@@ -33,10 +33,10 @@ def take_short_slices() -> bool:
 
 
 def set_session_nice(pid: int, nice: int) -> bool:
-    """Set the priority of a process's session. Returns False on other systems, or if another program did so just now.
+    """Set the priority of a process's session. Returns whether that worked.
 
     Linux gives each session the same share of the processor, whatever the priorities of its processes. Unlike the priority of a
-    process, that of a session can be raised again.
+    process, that of a session can be raised again. Without root, Linux accepts ten changes a second from all programs together.
     """
     try:
         Path(f"/proc/{pid}/autogroup").write_text(str(nice), encoding="ascii")

@@ -201,7 +201,9 @@ def _spread(
         raise NoAgent("--spread without an agent", do="run `meshinfer up` in another terminal, then try again")
     with bars() as show:
         if as_id or wheel or is_path(what):
-            model_id = pull(what, store, show, as_id=as_id, wheel=wheel).card.model_id
+            card = pull(what, store, show, as_id=as_id, wheel=wheel).card
+            model_id = card.model_id
+            _wait_for_agent(api, api_key, model_id, card.digest)
         else:
             held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
             model_id = parse_model_name(mesh_name(what, held))

@@ -76,6 +76,8 @@ class MeshNode(Node):
         self.most_sessions = 4
         self.is_group = False
         """Whether plans are for a tensor group of two, instead of two stages."""
+        self.is_alone = False
+        """Whether plans give all layers to the first node."""
         self.mesh: Any = SimpleNamespace(topology=self.topology, call=self.call, doubtful=frozenset)
         wire: Any = self
         cards = ModelCards(wire, self.call, self.topology, self.store.info, 5.0, self._part_info)
@@ -85,7 +87,7 @@ class MeshNode(Node):
         own: Any = ThisNode(
             Settings(home=home), wire, self.mesh, missing, cards, files.path, missing, missing, b"", hub_models=hub
         )
-        self.files = files
+        self.files, self.cards = files, cards
         self.spreading = Spreading(own, self._preview, files, self.exchange, self.store, missing)
 
     def topology(self) -> Topology:
@@ -120,6 +122,8 @@ class MeshNode(Node):
         seats = tuple(Seat(NodeId(name), 2 * index, 2 * index + 2) for index, name in enumerate(there))
         if self.is_group:
             seats = tuple(Seat(seat.node_id, 0, LAYERS, rank, 2) for rank, seat in enumerate(seats))
+        if self.is_alone:
+            seats = (Seat(seats[0].node_id, 0, LAYERS),)
         placement = Placement(model_id, "", LAYERS, "tensor" if self.is_group else "pipeline", DIRECT, 1, 1, seats)
         return Preview((Plan(placement, (), "", 0.0, "", ""),), ())
 
@@ -322,6 +326,24 @@ async def test_a_whole_copy_becomes_a_share(hub: HubServer, nodes: dict[NodeId, 
     assert hub.served == [], "a node of the mesh has the files"
     assert chris.store.held() == ()
     assert [layers(node(nodes, name)) for name in ("anna", "ben", "chris")] == [((0, 2),), ((2, 4),), ()]
+
+
+async def test_a_model_that_would_run_on_one_other_node_goes_there(hub: HubServer, nodes: dict[NodeId, Node]) -> None:
+    chris = node(nodes, "chris")
+    chris.is_alone = True
+    await chris.spreading.spread(MODEL, lambda _: None)
+    assert downloads(hub) == [weights(layer) for layer in range(LAYERS)]
+    assert chris.store.held() == ()
+    assert [layers(node(nodes, name)) for name in ("anna", "ben", "chris")] == [((0, LAYERS),), (), ()]
+    texts = await node(nodes, "anna").files.text_directory(MODEL)  # no other node has them
+    assert (texts / "config.json").is_file()
+
+
+async def test_the_same_weights_under_two_ids_are_two_models(nodes: dict[NodeId, Node], directory: Path) -> None:
+    ids = [MODEL, ModelId("mine")]
+    for model_id in ids:
+        pull(str(directory), node(nodes, "chris").store, lambda _: None, model_id, describe=describe)
+    assert [(await node(nodes, "anna").cards.get(model_id)).card.model_id for model_id in ids] == ids
 
 
 async def test_a_model_that_the_mesh_cannot_run_is_not_fetched(hub: HubServer, nodes: dict[NodeId, Node]) -> None:

@@ -203,7 +203,8 @@ class ModelFiles:
             return await trio.to_thread.run_sync(self._store.path, model_id)
         info = await self._cards.get(model_id)
         async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
-            return await self._text_cache.fetch(info, self._reader(model_id))
+            is_only_here = self._cards.holders(model_id).keys() == {self._node_id}
+            return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(model_id))
 
     async def _fetch_layers(
         self,
@@ -309,13 +310,16 @@ class ModelFiles:
 
     async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
-        request = decode(ModelChunkRequest, payload)
+        return encode(await self._read_here(decode(ModelChunkRequest, payload)))
+
+    async def _read_here(self, request: ModelChunkRequest) -> ModelChunk:
+        """Read a chunk of a model of which this node has all files, or a part."""
         try:
             if request.name != PIECES and not request.is_grouped:
-                return encode(await trio.to_thread.run_sync(self._store.read_chunk, request))
+                return await trio.to_thread.run_sync(self._store.read_chunk, request)
         except UnknownModel:
             if self._exchange is None:
                 raise
         if self._exchange is None:
             raise UnknownModel(f"this node shares no parts of {request.model_id}")
-        return encode(ModelChunk(await trio.to_thread.run_sync(self._exchange.read_chunk, request)))
+        return ModelChunk(await trio.to_thread.run_sync(self._exchange.read_chunk, request))

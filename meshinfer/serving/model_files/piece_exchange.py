@@ -21,6 +21,7 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.units import format_bytes
 from meshinfer.models.disk import disk_errors, require_free
 from meshinfer.models.filenames import PIECES
 from meshinfer.models.parts import ModelPart, PartStore, StoredPieces, read_piece
@@ -87,6 +88,7 @@ class PieceExchange:
         best_host: the address at which a node is reached at present, if it is known.
         in_use: returns the digests of the models of which this node has seats. Their parts stay when the disk is full.
         gives_way: whether answers come before a transfer of this model from these nodes at present.
+        called: returns the display name of a node.
     """
 
     def __init__(
@@ -99,12 +101,14 @@ class PieceExchange:
         best_host: Callable[[NodeId], str | None],
         in_use: Callable[[], Collection[str]],
         gives_way: Callable[[ModelId, Collection[NodeId]], bool] = lambda _model_id, _senders: False,
+        called: Callable[[NodeId], str] = str,
     ) -> None:
         self.parts = parts
         self._store, self._server, self._transport = store, server, transport
         self._call, self._best_host, self._in_use, self._gives_way = call, best_host, in_use, gives_way
-        self.staged: dict[str, StoredPieces] = {}
-        """By digest: models of which this node has some weight files for the moment (`spreading`)."""
+        self._called = called
+        self.staged: dict[tuple[ModelId, str], StoredPieces] = {}
+        """By id and digest: models of which this node has some weight files for the moment (`spreading`)."""
         transport.serve(MODEL_PIECES, self._on_request)
 
     def forget(self, part: ModelPart) -> None:
@@ -120,8 +124,8 @@ class PieceExchange:
 
     def stored(self, model_id: ModelId, digest: str) -> StoredPieces | None:
         """What this node has of a model: all of it, a part, or nothing. Blocks."""
-        if digest in self.staged:
-            return self.staged[digest]
+        if staged := self.staged.get((model_id, digest)):
+            return staged
         whole = self._store.with_index(model_id)
         return whole if whole and whole.info.card.digest == digest else self.parts.find(model_id, digest)
 
@@ -221,8 +225,8 @@ class PieceExchange:
             tries = tries + 1 if sum(piece.length for piece in missing) == left else 0
             if tries == TRIES:
                 raise PeerLost(
-                    f"no node sends the rest of {info.card.model_id} ({left} bytes)",
-                    do=f"start a node that has it, or run `meshinfer models pull {info.card.model_id}` on one",
+                    f"{format_bytes(left)} of {info.card.model_id} are missing or damaged here, and no node sends them",
+                    do=f"start a node that has them, or run `meshinfer models pull {info.card.model_id} --spread`",
                 )
             if missing:
                 await trio.sleep(0.5 * 2**tries if tries else 0)
@@ -297,7 +301,7 @@ class PieceExchange:
 
         outcome = await fetch_from_all(self._server, offers, part, pieces, report, network_share)
         if outcome.has_dialled:
-            refuse_damage(outcome, part, offers)
+            refuse_damage(outcome, part, offers, self._called)
         else:
             log.warning(
                 "no node accepts a direct channel for the files of %s: fetching slowly", part.info.card.model_id

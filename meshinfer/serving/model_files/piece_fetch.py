@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from meshinfer.base.errors import CorruptModel, MeshinferError
+from meshinfer.base.ids import NodeId
 from meshinfer.models.disk import disk_errors
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, numbers_in
@@ -95,11 +96,13 @@ async def fetch_in_calls(
         raise failures[0]
 
 
-def refuse_damage(outcome: DownloadOutcome, part: ModelPart, offers: Sequence[Holder]) -> None:
+def refuse_damage(
+    outcome: DownloadOutcome, part: ModelPart, offers: Sequence[Holder], called: Callable[[NodeId], str]
+) -> None:
     """Raise CorruptModel for a piece that every node which has it sent damaged."""
     for number, senders in outcome.damaged.items():
         if all(holder.node_id in senders for holder in offers if number in numbers_in(holder.held, number + 1)):
-            raise damaged(part.info, part.index.pieces[number], ", ".join(senders))
+            raise damaged(part.info, part.index.pieces[number], ", ".join(map(called, senders)))
 
 
 def damaged(info: ModelInfo, piece: Piece, where: str) -> CorruptModel:

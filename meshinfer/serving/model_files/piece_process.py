@@ -164,7 +164,7 @@ class PieceProcess(PieceTransfers):
         return ours
 
     def _set_priority(self) -> None:
-        """The process has a session of its own."""
+        """Give the process the wanted priority. It has a session of its own, so nothing else is affected."""
         nice = self._wanted_nice
         if self._process is not None and self._nice != nice and set_session_nice(self._process.pid, nice):
             self._nice = nice

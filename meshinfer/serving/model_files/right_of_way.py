@@ -1,4 +1,4 @@
-"""Decides when transfers of model files leave the network and the processor to answers. Pure."""
+"""Decides when transfers of model files leave the network and the processor to answers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.topology.card import NodeCard
 
 LINGER_SECONDS = 10.0
-"""A node counts as answering for this long after its last session. Clients ask again after a moment, and a card that was made
-in that moment is valid for up to 6 s."""
+"""A node counts as answering for this long after its last session. Its card may be 6 s old, and may show the pause between two
+answers."""
 
 
 class RightOfWay:

@@ -95,7 +95,9 @@ class Spreading:
             NoRoom: the mesh cannot run the model, or a disk is full.
             MeshinferError: as a pull, or a node could not take its share. What has arrived is kept.
         """
-        if "/" not in model_id and await self._info_in_mesh(model_id) is None:
+        if held := await trio.to_thread.run_sync(self._store.info, model_id):
+            await self._wait_announced_here(held.card)  # it may have been stored just now
+        elif "/" not in model_id and await self._info_in_mesh(model_id) is None:
             await self._get_whole(model_id, report)  # from a package index, which has one file
         full = frozenset[NodeId]()
         why: MeshinferError = PeerLost(f"nodes come and go while {model_id} is spread", do="pull again to continue")
@@ -106,8 +108,8 @@ class Spreading:
                 if not full:
                     raise
                 raise why from None
-            if len({share.node_id for share in shares}) < 2:
-                log.info("%s fits one node, so it is not spread", model_id)
+            if {share.node_id for share in shares} == {self._this_node.node_id}:
+                log.info("%s would run on this node alone, so it is not spread", model_id)
                 await self._get(model_id, report)
                 return
             try:
@@ -139,9 +141,10 @@ class Spreading:
     async def _get_whole(self, model_id: ModelId, report: ReportProgress) -> None:
         """Get a model to this node, and wait until it is announced, so that it can be planned."""
         await self._get(model_id, report)
-        info = await self._this_node.model_cards.get(model_id)
-        own = self._this_node.node_id
-        await self._wait_announced(info.card, [Seat(own, 0, info.card.layer_count)])
+        await self._wait_announced_here((await self._this_node.model_cards.get(model_id)).card)
+
+    async def _wait_announced_here(self, card: ModelCard) -> None:
+        await self._wait_announced(card, [Seat(self._this_node.node_id, 0, card.layer_count)])
 
     async def _wait_announced(self, card: ModelCard, shares: Collection[Seat]) -> None:
         """Wait until the nodes announce what they have, so that the model can be used at once."""
@@ -207,11 +210,11 @@ class Spreading:
                 return None
             staged = await trio.to_thread.run_sync(staged_files, model_id, self._store, self._exchange.parts, names)
             digest = staged.info.card.digest
-            self._exchange.staged[digest] = staged
+            self._exchange.staged[model_id, digest] = staged
             try:
                 missing = await self._take_all(staged.info, shares, download, is_staged=True)
             finally:
-                del self._exchange.staged[digest]
+                del self._exchange.staged[model_id, digest]
             if not missing:
                 await trio.to_thread.run_sync(discard_staged, model_id, self._store)
                 return staged.info
