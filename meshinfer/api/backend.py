@@ -11,7 +11,7 @@ from typing import Protocol
 from meshinfer.api.recent_warnings import Warned
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import ModelLayers, NodeLoss, Preview
+from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
@@ -155,12 +155,8 @@ class Backend(Protocol):
         """All placements of a model; with `replaces`, those that may take the place of its running ones."""
         ...
 
-    async def losses(self) -> tuple[NodeLoss, ...]:
-        """What the mesh would lose with each node that cannot be spared."""
-        ...
-
-    async def lost_layers(self) -> tuple[ModelLayers, ...]:
-        """The layers that no live node has, of models of which some node has other layers."""
+    async def losses(self) -> MeshLosses:
+        """What the mesh would lose with each node that cannot be spared, and what it has lost."""
         ...
 
     async def place(self, place: Place) -> Instance:

@@ -171,9 +171,9 @@ class ControlApi:
     async def _losses(self, request: Request) -> Response:
         """By node, the models and instances that would be lost with it; and the layers that no live node has."""
         del request
-        losses, lost = await self._backend.losses(), await self._backend.lost_layers()
+        found = await self._backend.losses()
         return await json_made_in_thread(
-            lambda: {"losses": losses_to_json(losses), "lost_layers": layers_to_json(lost)}
+            lambda: {"losses": losses_to_json(found.of_nodes), "lost_layers": layers_to_json(found.lost_layers)}
         )
 
     @described(answer=StateAnswer)

@@ -15,12 +15,12 @@ from meshinfer.base.errors import Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import ModelLayers, NodeLoss, Preview
+from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.model_files.remote_pulls import RemotePulls
-from meshinfer.serving.placement.losses import losses_after, losses_now, lost_layers_now
+from meshinfer.serving.placement.losses import losses_after, losses_now
 from meshinfer.serving.requests import GenerateRequest
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
@@ -149,11 +149,8 @@ class ServingBackend:
         preview = await self._serving.planner.preview(model_id, workload, constraints, replaces=replaces)
         return replace(preview, losses=await losses_after(self._this_node, preview))
 
-    async def losses(self) -> tuple[NodeLoss, ...]:
+    async def losses(self) -> MeshLosses:
         return await losses_now(self._this_node)
-
-    async def lost_layers(self) -> tuple[ModelLayers, ...]:
-        return await lost_layers_now(self._this_node)
 
     async def place(self, place: Place) -> Instance:
         return await self._serving.planner_client.see(await self._serving.planner_client.place(place))

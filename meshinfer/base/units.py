@@ -112,10 +112,11 @@ def format_bytes(count: float) -> str:
 
 
 def format_layers(ranges: Sequence[Sequence[int]]) -> str:
-    """Half-open ranges as `layer 7` or `layers 0 to 3, 7`."""
+    """Half-open ranges as `layer 7` or `layers 0 to 3 and 7`."""
     shown = [f"{start} to {end - 1}" if end > start + 1 else str(start) for start, end in ranges[:_SHOWN_RANGES]]
     noun = "layer" if sum(end - start for start, end in ranges) == 1 else "layers"
-    return f"{noun} {', '.join(shown)}{' and more' if len(ranges) > _SHOWN_RANGES else ''}"
+    *others, last = [*shown, "more"] if len(ranges) > _SHOWN_RANGES else shown
+    return f"{noun} {', '.join(others)}{' and ' if others else ''}{last}"
 
 
 def format_seconds(seconds: float) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -12,6 +13,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
 from meshinfer.cli.asked_agent import agent_url, mesh_model
+from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -139,7 +141,12 @@ def plan(
         print_json(answer)
     else:
         shown = previews(
-            answer["previews"], topology, answer.get("declined", ()), running, download=answer.get("download")
+            answer["previews"],
+            topology,
+            answer.get("declined", ()),
+            running,
+            download=answer.get("download"),
+            home=home,
         )
         out.print(shown, crop=False)
         if len(topology) > 1 and (losses := answer.get("losses")):
@@ -185,6 +192,7 @@ def previews(
     instances: Sequence[Any] = (),
     *,
     download: Any = None,
+    home: Path | None = None,
 ) -> RenderableType:
     """The running instances, the best plan with memory and speed, the other plans, unused nodes, and refusals."""
     plans = [preview for preview in answer if preview["error"] is None]
@@ -216,7 +224,7 @@ def previews(
         parts += [Text(printable(node["explanation"])) for node in declined]
     if refusals:
         parts += ["", Text("Refused", style="bold")]
-        parts += [Text(printable(line)) for line in told_once(refusals, nodes)]
+        parts += [Text(printable(with_home(line, home))) for line in told_once(refusals, nodes)]
     return Group(*parts)
 
 

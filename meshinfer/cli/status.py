@@ -31,7 +31,6 @@ def status(
 ) -> None:
     """Show nodes, links and instances, as one agent sees them."""
     from meshinfer.cli.agent_client import get
-    from meshinfer.planning.preview_texts import layers_lost
 
     url = agent_url(api, home)
     topology = get(url, api_key, "/topology")
@@ -42,10 +41,11 @@ def status(
         print_json({"node_id": here, "topology": topology, "instances": instances, **at_risk})
         return
     out.print(mesh(topology, instances, here, home), crop=False)
-    for model_id, ranges in at_risk.get("lost_layers", {}).items():
-        out.print("", Text(printable(with_home(layers_lost(model_id, ranges), home)), style="red"), sep="\n")
+    for line in lost_already(at_risk.get("lost_layers", {})):
+        out.print("", Text(with_home(line, home), style="red"), sep="\n")
     if len(topology["nodes"]) > 1 and (losses := at_risk["losses"]):
-        out.print("", *(Text(printable(line)) for line in lost_with(losses, topology["nodes"])), sep="\n", crop=False)
+        lines = (Text(printable(line)) for line in lost_with(losses, topology["nodes"]))
+        out.print("", Text("If a node is lost", style="bold"), *lines, sep="\n", crop=False)
 
 
 def mesh(topology: Any, instances: list[Any], here: str = "", home: Path | None = None) -> RenderableType:
@@ -221,6 +221,16 @@ def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:
             if lost["model_id"] not in loss["models"]
         ]
     return lines
+
+
+def lost_already(lost_layers: dict[str, Any]) -> list[str]:
+    """For each model of which layers are lost: which ones, and what to do."""
+    from meshinfer.planning.preview_texts import layers_lost
+
+    return [
+        printable(f"{layers_lost(model_id, ranges)} `meshinfer models rm {model_id}` on each node deletes the rest.")
+        for model_id, ranges in lost_layers.items()
+    ]
 
 
 def short(node_id: str) -> str:

@@ -13,7 +13,7 @@ from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
 from meshinfer.planning.planner import plan
-from meshinfer.planning.stored_layers import has_some, missing_layers, stores
+from meshinfer.planning.stored_layers import has_some, missing_layers, missing_ranges, stores
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -60,22 +60,25 @@ def losses(
 
 
 def only_copies(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> Mapping[NodeId, tuple[ModelLayers, ...]]:
-    """By node, the layers whose files no other node has. Models that are incomplete already are left out."""
+    """By node, the layers whose files no other node has."""
     found: dict[NodeId, tuple[ModelLayers, ...]] = {}
     for model_id, card in sorted(cards.items()):
         holders = [node for node in topology.nodes if has_some(node, card)]
-        if missing_layers(holders, card) or sum(stores(node, card, 0, card.layer_count) for node in holders) > 1:
+        if sum(stores(node, card, 0, card.layer_count) for node in holders) > 1:
             continue
+        missing = missing_layers(holders, card)
         for node in holders:
-            if lost := missing_layers([other for other in holders if other is not node], card):
+            without_it = missing_layers([other for other in holders if other is not node], card)
+            if lost := tuple(span for start, end in without_it for span in missing_ranges(missing, start, end)):
                 found[node.node_id] = (*found.get(node.node_id, ()), ModelLayers(model_id, lost))
     return found
 
 
 def lost_layers(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> tuple[ModelLayers, ...]:
-    """The layers of these models whose files no node has."""
+    """The layers of these models whose files no node has. Models that are being fetched are left out."""
+    arriving = {transfer.model_id for node in topology.nodes for transfer in node.transfers}
     missing = ((model_id, missing_layers(topology.nodes, card)) for model_id, card in sorted(cards.items()))
-    return tuple(ModelLayers(model_id, ranges) for model_id, ranges in missing if ranges)
+    return tuple(ModelLayers(model_id, ranges) for model_id, ranges in missing if ranges and model_id not in arriving)
 
 
 def _lost(

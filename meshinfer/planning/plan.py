@@ -125,6 +125,15 @@ class NodeLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class MeshLosses:
+    """What the mesh would lose with each node that cannot be spared, and what it has lost."""
+
+    of_nodes: tuple[NodeLoss, ...]
+    lost_layers: tuple[ModelLayers, ...]
+    """Those that no live node has, of models of which some node has other layers."""
+
+
+@dataclass(frozen=True, slots=True)
 class Preview:
     """All candidates for one model. The first plan is the chosen one."""
 

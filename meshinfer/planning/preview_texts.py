@@ -519,9 +519,10 @@ def none_allowed(topology: Topology, constraints: Constraints) -> str:
 
 def layers_lost(model_id: str, missing: Sequence[Sequence[int]]) -> str:
     """No node has the files of these ranges of layers."""
+    from_directory = "" if "/" in model_id else f" (for a model from a directory, pull that with `--as {model_id}`)"
     return (
-        f"No live node has the files of {format_layers(missing)} of {model_id}. Start the node that had them, or run "
-        f"`meshinfer models pull {model_id} --spread`, which fetches what is missing."
+        f"No live node has the files of {format_layers(missing)} of {model_id}. Start a node that has them, or fetch them "
+        f"with `meshinfer models pull {model_id} --spread`{from_directory}."
     )
 
 

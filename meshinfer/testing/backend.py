@@ -26,7 +26,7 @@ from meshinfer.base.units import GIB, MIB, format_bytes
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
-from meshinfer.planning.plan import ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
+from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
@@ -217,15 +217,11 @@ class FakeBackend:
                 plans.append(Plan(placement, memory, self._topology.digest, 0.001 * (count - 1), "memory", "fits"))
         return Preview(tuple(plans), tuple(refusals))
 
-    async def losses(self) -> tuple[NodeLoss, ...]:
-        """Its only model, as if the first node had the only copy."""
+    async def losses(self) -> MeshLosses:
+        """As if the first node had the only copy of some layers, and a node with a layer of another model had left."""
         await trio.lowlevel.checkpoint()
-        return (NodeLoss(self.node_id, (ModelLayers(MODEL_ID, ((0, 2), (4, 5))),), ()),)
-
-    async def lost_layers(self) -> tuple[ModelLayers, ...]:
-        """As if a node with a layer of another model had left."""
-        await trio.lowlevel.checkpoint()
-        return (ModelLayers(ModelId("fake/spread"), ((3, 4),)),)
+        loss = NodeLoss(self.node_id, (ModelLayers(MODEL_ID, ((0, 2), (4, 5))),), ())
+        return MeshLosses((loss,), (ModelLayers(ModelId("fake/spread"), ((3, 4),)),))
 
     async def place(self, place: Place) -> Instance:
         placement = place.placement

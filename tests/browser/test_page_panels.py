@@ -129,7 +129,7 @@ def test_the_mesh_shows_who_joined_who_is_lost_and_why(start_node: Callable[...,
     node = start_node()
     with open_page(node, "#/mesh") as page:
         expect(page.locator(".picture .node")).to_have_count(3)
-        expect(page.get_by_text("laptop-0 has the only copy of layers 0 to 1, 4 of tiny.")).to_be_visible()
+        expect(page.get_by_text("laptop-0 has the only copy of layers 0 to 1 and 4 of tiny.")).to_be_visible()
         expect(page.get_by_text("No live node has layer 3 of spread.")).to_be_visible()
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name=MARKUP))
         expect(page.locator(".picture .node")).to_have_count(4)

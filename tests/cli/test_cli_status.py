@@ -165,7 +165,7 @@ def test_what_would_be_lost_with_a_node_is_told_once():
         "b": {"models": [], "layers": {}, "instances": [large]},
     }
     assert lost_with(losses, {"a": node("anna"), "b": node("ben")}) == [
-        "anna has the only copy of layers 0 to 3, 7 of rare",
+        "anna has the only copy of layers 0 to 3 and 7 of rare",
         "anna has the only copy of layer 2 of tiny",
         "large could not be placed again without anna: it needs 9 GiB, and 8 GiB would be free",
         "large could not be placed again without ben: it needs 9 GiB, and 8 GiB would be free",

@@ -11,7 +11,7 @@ import pytest
 
 from meshinfer.api.recent_warnings import KEPT_WARNINGS, RecentWarnings
 from meshinfer.cli.doctor.machine import clock, versions
-from meshinfer.cli.doctor.mesh import findings
+from meshinfer.cli.doctor.mesh import findings, incomplete_models
 from meshinfer.cli.doctor.power import minutes_of_gnome, minutes_of_macos
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 
@@ -115,3 +115,9 @@ def test_each_warning_is_kept_once_and_the_oldest_is_dropped():
 
     assert [one.text for one in kept.all()] == [f"problem {number}" for number in range(1, KEPT_WARNINGS + 1)]
     assert kept.all()[-1].count == 2
+
+
+def test_lost_layers_are_named_with_their_remedies():
+    (found,) = incomplete_models({"mine": [[3, 4], [7, 9]]})
+    assert found.text == "No live node has the files of layers 3 and 7 to 8 of mine"
+    assert all(remedy in found.do for remedy in ("pull mine --spread", "--as mine", "models rm mine"))

@@ -9,7 +9,7 @@ from meshinfer.planning.plan import ModelLayers
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
-from meshinfer.topology.card import HeldPart, SeatReport
+from meshinfer.topology.card import HeldPart, SeatReport, TransferReport
 from meshinfer.topology.graph import Topology
 
 CARD = model_card((GIB,) * 8)
@@ -80,6 +80,9 @@ def test_layers_that_other_nodes_store_are_copies():
     assert only_copies(Topology.of(some, []), {MODEL_ID: CARD}) == {"bob": (first,), "carl": (last,)}
     assert lost_layers(Topology.of(some, []), {MODEL_ID: CARD}) == ()
     assert lost_layers(Topology.of(some[:1], []), {MODEL_ID: CARD}) == (last,)
+    assert only_copies(Topology.of(some[:1], []), {MODEL_ID: CARD}) == {"bob": (first,)}
+    fetching = replace(some[0], transfers=(TransferReport(MODEL_ID, "downloading", 1, 2, 1),))
+    assert lost_layers(Topology.of([fetching], []), {MODEL_ID: CARD}) == ()
 
 
 def test_an_instance_that_would_fit_with_fewer_sessions_is_not_lost():

@@ -54,9 +54,9 @@ export function shortModel(id) {
   return id.slice(id.lastIndexOf("/") + 1);
 }
 
-/** Half-open ranges as "layer 7" or "layers 0 to 3, 7". */
+/** Half-open ranges as "layer 7" or "layers 0 to 3 and 7". */
 export function layerRanges(ranges) {
   const shown = ranges.map(([start, end]) => (end > start + 1 ? `${start} to ${end - 1}` : `${start}`));
   const isOne = ranges.length === 1 && ranges[0][1] === ranges[0][0] + 1;
-  return `${isOne ? "layer" : "layers"} ${shown.join(", ")}`;
+  return `${isOne ? "layer" : "layers"} ${listed(shown)}`;
 }

@@ -31,10 +31,10 @@ export function Losses() {
   ]);
   const missing = Object.entries(lost).map(
     ([model, ranges]) =>
-      `No live node has ${layerRanges(ranges)} of ${shortModel(model)}. Start the node that had them, or run \`meshinfer models pull ${model} --spread\`.`,
+      `No live node has ${layerRanges(ranges)} of ${shortModel(model)}. \`meshinfer status\` says what to do.`,
   );
   return html`<${Lines} title="Missing layers" lines=${missing} />
-    <${Lines} title="If a node leaves" lines=${Object.keys(nodes).length > 1 ? lines : []} />`;
+    <${Lines} title="If a node is lost" lines=${Object.keys(nodes).length > 1 ? lines : []} />`;
 }
 
 function Lines({ title, lines }) {

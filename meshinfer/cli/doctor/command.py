@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -65,19 +66,23 @@ def _checks(
 
 
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
-    from meshinfer.cli.agent_client import NoAgent
+    from meshinfer.cli.agent_client import NoAgent, get
     from meshinfer.cli.doctor import machine, mesh
     from meshinfer.mesh.build_version import build_version
 
     try:
-        state = first_event(agent_url(api, home), api_key)
+        url = agent_url(api, home)
+        state = first_event(url, api_key)
     except NoAgent as error:
         port = None if api else machine.api_port(place)
         do = f"{error.do}; then run this again, which also checks the network"
         return [Finding("agent", error.what, do, "notice"), *([port] if port else [])]
     except MeshinferError as error:
         return [Finding("agent", error.what, error.do, "bad")]
-    return mesh.findings(state, build_version(), _tunnels())
+    found = mesh.findings(state, build_version(), _tunnels())
+    with suppress(MeshinferError):  # an older agent has no such route
+        found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
+    return found
 
 
 def first_event(url: str, api_key: str) -> Any:

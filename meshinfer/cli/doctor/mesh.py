@@ -1,4 +1,4 @@
-"""What the agent knows about the mesh, as findings. Pure: it reads the first event of `GET /events`."""
+"""What the agent knows about the mesh, as findings. Pure: it reads `GET /topology/losses` and the first event of `GET /events`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.status import name_of, round_trip, versions
+from meshinfer.cli.status import lost_already, name_of, round_trip, versions
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 
 _AWAY = {
@@ -52,6 +52,12 @@ def findings(state: Mapping[str, Any], installed: str, tunnels: Iterable[str] = 
             ago = format_wait(max(0.0, now - warning["last"]))
             found.append(Finding("warning", f"{ago} ago: {warning['text']}", state="notice"))
     return found
+
+
+def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
+    """The models of which no live node has some layers."""
+    told = (line.partition(". ") for line in lost_already(lost_layers))
+    return [Finding("models", text, do, "notice") for text, _, do in told]
 
 
 def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:

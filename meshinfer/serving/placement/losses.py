@@ -9,13 +9,13 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import ModelLayers, NodeLoss, Preview
+from meshinfer.planning.plan import MeshLosses, NodeLoss, Preview
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.this_node import ThisNode
 
 
-async def losses_now(this_node: ThisNode) -> tuple[NodeLoss, ...]:
-    """What would be lost with each node that cannot be spared."""
+async def losses_now(this_node: ThisNode) -> MeshLosses:
+    """What would be lost with each node that cannot be spared, and what is lost."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
     cards = await _stored_models(this_node)
     placed = tuple(
@@ -24,13 +24,9 @@ async def losses_now(this_node: ThisNode) -> tuple[NodeLoss, ...]:
         if instance.placement.model_id in cards
     )
     chunk = this_node.settings.prefill_chunk_tokens
-    return await this_node.in_thread(partial(losses, topology, placed, tuple(cards.values()), chunk))
-
-
-async def lost_layers_now(this_node: ThisNode) -> tuple[ModelLayers, ...]:
-    """The layers that no live node has, of models of which some node has other layers."""
-    cards = await _stored_models(this_node)
-    return await this_node.in_thread(partial(lost_layers, this_node.mesh.topology(), cards))
+    return await this_node.in_thread(
+        lambda: MeshLosses(losses(topology, placed, tuple(cards.values()), chunk), lost_layers(topology, cards))
+    )
 
 
 async def _stored_models(this_node: ThisNode) -> dict[ModelId, ModelCard]:

@@ -355,7 +355,7 @@ class PlannerService:
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
                 raise error(
                     f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
-                    do="`meshinfer plan` shows every candidate with its numbers",
+                    do="`meshinfer plan MODEL` shows every candidate with its numbers",
                 )
             for candidate in plans:
                 tried = Tried("", epoch)
