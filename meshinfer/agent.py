@@ -424,7 +424,7 @@ def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> t
 
 
 async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Serving) -> None:
-    """Lower the priority of transfers while this node answers. The seats know that up to 2 s before the card does."""
+    """Lower the priority of transfers while this node answers. Polls the seats, because the card lags by up to 2 s."""
     node_id = serving.this_node.node_id
     while True:
         await sleep_to_tick(GIVE_WAY_SECONDS if pieces.is_running else LOOK_AROUND_SECONDS)

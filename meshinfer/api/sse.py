@@ -15,7 +15,7 @@ DONE = b"data: [DONE]\n\n"
 
 _encoder = msgspec.json.Encoder()
 _LINE_BREAKS = tuple((each.encode(), b"\\u%04x" % ord(each)) for each in "\x85\u2028\u2029")
-"""With their escapes. JSON allows them in a string, but Python's `splitlines` and httpx's `iter_lines` end a line there."""
+"""Unicode line breaks and their escapes. JSON allows them in a string, but httpx's `iter_lines` ends a line at each."""
 
 
 def to_json(value: Any) -> bytes:

@@ -130,7 +130,7 @@ class MeshLosses:
 
     of_nodes: tuple[NodeLoss, ...]
     lost_layers: tuple[ModelLayers, ...]
-    """Those that no live node has, of models of which some node has other layers."""
+    """Layers that no live node has. Only models that some node stores in part are listed."""
 
 
 @dataclass(frozen=True, slots=True)

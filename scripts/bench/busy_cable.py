@@ -41,7 +41,7 @@ SMALL = "smollm2-135m"
 PAIR = ("alpha", "beta")
 PHASE_SECONDS = 10.0
 SETTLE_SECONDS = 2.0
-"""After a transfer, until its last piece is stored. This time counts for neither phase."""
+"""A stopped transfer still stores its last piece. Without this pause, that work would count as time without a transfer."""
 PAUSE_SECONDS = 0.05
 RESAMPLES = 1000
 PATIENCE_SECONDS = 300.0

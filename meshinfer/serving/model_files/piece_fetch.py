@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.25
 SLOW_LOOK_SECONDS = 1.0
-"""For a download that nothing waits for. Each look takes the agent 3 ms, which a runner on the same core then waits."""
+"""For a download that gives way. Each poll costs the agent 3 ms, and delays a runner on the same core by as much."""
 _CALLS_AT_ONCE = 6
 
 

@@ -28,7 +28,7 @@ class RightOfWay:
     def gives_way(self, model_id: ModelId, own_card: NodeCard, senders: Iterable[NodeCard], now: float) -> bool:
         """Whether this node should fetch files of the model slowly, because it answers, or a node that sends them does.
 
-        It should not if a seat here waits for them: then requests do too, or an answer that was interrupted.
+        A transfer runs at full speed if a seat here waits for its files, because requests then wait too.
         """
         cards = (own_card, *senders)
         for card in cards:

@@ -17,7 +17,11 @@ from meshinfer.serving.this_node import ThisNode
 async def losses_now(this_node: ThisNode) -> MeshLosses:
     """What would be lost with each node that cannot be spared, and what is lost."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
-    cards = await _stored_models(this_node)
+    cards: dict[ModelId, ModelCard] = {}
+    stored = (held for node in topology.nodes for held in (*node.models, *node.parts, *node.rank_parts))
+    for model_id in sorted({held.model_id for held in stored}):
+        with suppress(MeshinferError):  # its nodes do not answer
+            cards[model_id] = (await this_node.model_cards.get(model_id)).card
     placed = tuple(
         PlacedModel(cards[instance.placement.model_id], instance.placement, instance.instance_id)
         for instance in instances
@@ -27,17 +31,6 @@ async def losses_now(this_node: ThisNode) -> MeshLosses:
     return await this_node.in_thread(
         lambda: MeshLosses(losses(topology, placed, tuple(cards.values()), chunk), lost_layers(topology, cards))
     )
-
-
-async def _stored_models(this_node: ThisNode) -> dict[ModelId, ModelCard]:
-    """The models of which any node has files."""
-    nodes = this_node.mesh.topology().nodes
-    stored = {held.model_id for node in nodes for held in (*node.models, *node.parts, *node.rank_parts)}
-    cards: dict[ModelId, ModelCard] = {}
-    for model_id in sorted(stored):
-        with suppress(MeshinferError):  # its nodes do not answer
-            cards[model_id] = (await this_node.model_cards.get(model_id)).card
-    return cards
 
 
 async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:
