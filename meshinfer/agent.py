@@ -147,8 +147,8 @@ async def run_agent(
         )
         on_step("measuring this machine")
         machine = await measure_machine(settings.home, settings.memory_limit_bytes, settings.memory_reserve)
-        store = ModelStore(settings.home / "models")
-        parts = PartStore(settings.home / "models")
+        store = ModelStore(settings.models_path)
+        parts = PartStore(settings.models_path)
         transfers = Transfers()
         shared_port = SharedPort()
         transport = Libp2pTransport(

@@ -31,6 +31,9 @@ class Settings:
     home: Path = field(default_factory=default_home)
     """Only one agent can use a home; a second one is refused."""
 
+    models_dir: Path | None = None
+    """Where models are stored, for example on an external disk. Without it: `models` in the home."""
+
     name: str = ""
     """The node's name for display; the host name if empty."""
 
@@ -123,6 +126,11 @@ class Settings:
     """A runner that makes no progress loading for this long is ended."""
     request_queue_limit: int = 64
     """Limit for concurrent requests with this node as their origin; further ones get 429."""
+
+    @property
+    def models_path(self) -> Path:
+        """The directory of the model store."""
+        return self.models_dir or self.home / "models"
 
     @property
     def channel_host(self) -> str:

@@ -125,6 +125,13 @@ class Backend(Protocol):
         """As `model_card`, and for a model that no node has, the card that it will have when it is pulled."""
         ...
 
+    async def usable_context(self, model_id: ModelId) -> int:
+        """The longest conversation in tokens: the model's limit, or less if the mesh's memory holds no more.
+
+        Raises UnknownModel.
+        """
+        ...
+
     async def text_directory(self, model_id: ModelId) -> Path:
         """A directory with tokenizer, chat template and generation config, downloaded from a peer if needed."""
         ...

@@ -123,6 +123,9 @@ class ServingBackend:
     async def card_for_plan(self, model_id: ModelId) -> ModelCard:
         return (await self._this_node.card_for_plan(model_id))[0]
 
+    async def usable_context(self, model_id: ModelId) -> int:
+        return (await self.model_card(model_id)).max_context_tokens or self._this_node.settings.context_tokens
+
     async def text_directory(self, model_id: ModelId) -> Path:
         return await self._text_directory(model_id)
 

@@ -145,6 +145,9 @@ class FakeBackend:
     async def card_for_plan(self, model_id: ModelId) -> ModelCard:
         return await self.model_card(model_id)
 
+    async def usable_context(self, model_id: ModelId) -> int:
+        return (await self.model_card(model_id)).max_context_tokens
+
     async def text_directory(self, model_id: ModelId) -> Path:
         await self.model_card(model_id)
         return self._text_directory

@@ -74,6 +74,11 @@ class Placement:
         reserved = (self.context_tokens, self.concurrency)
         return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding)).encode()))
 
+    @property
+    def pool_tokens(self) -> int:
+        """Size of the KV cache pool. Sessions share it, and one may take all of it."""
+        return self.context_tokens * self.concurrency
+
     @cached_property
     def stages(self) -> tuple[tuple[int, ...], ...]:
         """The seats of each stage, by index: one, or the ranks of a tensor group. The first seat of a stage leads it:
