@@ -14,6 +14,9 @@ Any web page can make its visitor's browser send requests to `http://127.0.0.1:5
 - Requests with the `Origin` of another site are refused, because forms can send requests without CORS.
 - On loopback, the `Host` header must name this machine or be allowed by the operator. Otherwise a page could point its
   own domain to 127.0.0.1 (DNS rebinding) and have the same origin.
+
+A request with the right key in a header passes all three: no page can make a browser add it. A browser does add the cookie,
+so that only counts for this machine's own addresses and for the one at which the browser signed in (`sign_in`).
 """
 
 from __future__ import annotations
@@ -28,7 +31,15 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshinfer.api.errors import Forbidden, NotAllowed, headers_of, status_of
-from meshinfer.api.origins import AllowedOrigins, host_name, option_for, parse_host
+from meshinfer.api.origins import (
+    AllowedOrigins,
+    forwarded,
+    host_name,
+    is_preflight,
+    option_for,
+    own_origins,
+    parse_host,
+)
 from meshinfer.api.page import PREFIX
 from meshinfer.api.protocols import KEY_HEADERS, error_body
 from meshinfer.api.sign_in import SignInCookies
@@ -92,11 +103,14 @@ class Guard:
         request_id = self._new_request_id()
         scope.setdefault("state", {})["request_id"] = request_id
         request = Headers(scope=scope)
+        method = scope.get("method", "")
+        # A preflight never has the key. An app with a wrong key may read that it is wrong.
+        any_origin = bool(self._key) and (is_preflight(method, request) or self._is_judged_by_key(request))
         extra = {
             "x-request-id": request_id,
             "request-id": request_id,  # Anthropic's clients read this one
             "x-content-type-options": "nosniff",
-            **self._origins.cors_headers(request),
+            **self._origins.cors_headers(request, any_origin=any_origin),
         }
 
         async def send_with_id(message: Message) -> None:
@@ -104,8 +118,8 @@ class Guard:
                 MutableHeaders(scope=message).update(extra)
             await send(message)
 
-        preflight = self._origins.preflight_headers(scope.get("method", ""), request)
-        if preflight is not None and self._wrong_host(request) is None:  # it never has a key
+        preflight = self._origins.preflight_headers(method, request, any_origin=any_origin)
+        if preflight is not None and (any_origin or self._wrong_host(request) is None):
             return await Response(status_code=204, headers=preflight)(scope, receive, send_with_id)
         error = self.objection(request, scope["path"])
         if error is None:
@@ -118,26 +132,19 @@ class Guard:
 
     def objection(self, headers: Headers, path: str) -> MeshinferError | None:
         """The error for a request that is refused; None if it is allowed."""
-        if (error := self._wrong_host(headers)) is not None:
+        if self._has_key(headers):
+            return None
+        if not self._needs_key:
+            return self._wrong_host(headers) or self._wrong_origin(headers)
+        if is_open(path):  # under any name, because a proxy may serve the form for the key
+            return None if _is_same_origin(headers) else self._wrong_origin(headers)
+        if not self._cookies.is_signed_in(headers):
+            lacks_only_key = _offered_keys(headers) or _is_same_origin(headers)
+            return _no_key() if lacks_only_key else self._wrong_origin(headers) or _no_key()
+        host, origin = host_name(headers.get("host", "")), headers.get("origin", "").lower()
+        if not self._cookies.is_signed_in(headers, at=host) and (error := self._wrong_host(headers)):
             return error
-        host, origin = headers.get("host", "").lower(), headers.get("origin")
-        if origin is not None and origin not in self._origins and origin.lower() not in _own_origins(host):
-            return Forbidden(
-                f"a web page or app of {origin[:128]!r} sent this request",
-                expected="only requests from this origin, and from allowed ones",
-                do=option_for("--allow-origin", origin),
-            )
-        if (
-            self._needs_key
-            and not is_open(path)
-            and not (self._has_key(headers) or self._cookies.is_signed_in(headers))
-        ):
-            return NotAllowed(
-                "the API key is missing or wrong",
-                expected=" or ".join(("`Authorization: Bearer KEY`", *(f"`{name}: KEY`" for name in KEY_HEADERS))),
-                do="ask the person who runs this node for the key",
-            )
-        return None
+        return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
 
     def _tell(self, refusal: str) -> None:
         """Log a refusal, once: browsers and desktop apps do not show its text to their users."""
@@ -157,18 +164,50 @@ class Guard:
             do=option_for("--allow-host", name) or "use one of these, or start the agent with --api-host and --api-key",
         )
 
+    def _wrong_origin(self, headers: Headers) -> MeshinferError | None:
+        """The error for a request from a page that is neither this node's nor allowed; None for other requests."""
+        origin, public_host = headers.get("origin"), forwarded(headers, "host")
+        own = own_origins(headers.get("host", ""))
+        if host_name(public_host) in self._hosts:
+            own += own_origins(public_host)
+        if origin is None or origin in self._origins or origin.lower() in own:
+            return None
+        return Forbidden(
+            f"a web page or app of {origin[:128]!r} sent this request",
+            expected="the API key in a header"
+            if self._key
+            else "only requests from this origin, and from allowed ones",
+            do="" if self._needs_key else option_for("--allow-origin", origin),
+        )
+
     def _has_key(self, headers: Headers) -> bool:
-        scheme, _, bearer = headers.get("authorization", "").partition(" ")
-        in_own_header = next((key for name in KEY_HEADERS if (key := headers.get(name))), "")
-        offered = bearer.strip() if scheme.lower() == "bearer" else in_own_header
         # Headers are Latin-1. The comparison takes constant time, so that its duration does not reveal parts of the
         # key.
-        return hmac.compare_digest(offered.encode("latin-1", "replace"), self._key)
+        return any(hmac.compare_digest(key.encode("latin-1", "replace"), self._key) for key in _offered_keys(headers))
+
+    def _is_judged_by_key(self, headers: Headers) -> bool:
+        return bool(_offered_keys(headers)) if self._needs_key else self._has_key(headers)
 
 
-def _own_origins(host: str) -> tuple[str, str]:
-    """The origins of this node's own page."""
-    return f"http://{host}", f"https://{host}"
+def _offered_keys(headers: Headers) -> list[str]:
+    """The keys in all headers, none of them empty. Some clients send a placeholder in one and the key in another."""
+    scheme, _, bearer = headers.get("authorization", "").partition(" ")
+    keys = (bearer.strip() if scheme.lower() == "bearer" else "", *(headers.get(name, "") for name in KEY_HEADERS))
+    return [key for key in keys if key]
+
+
+def _is_same_origin(headers: Headers) -> bool:
+    """Whether the browser or a proxy says that the page has the address of the request. That may be any address."""
+    public = own_origins(forwarded(headers, "host"))
+    return headers.get("sec-fetch-site") == "same-origin" or headers.get("origin", "").lower() in public
+
+
+def _no_key() -> NotAllowed:
+    return NotAllowed(
+        "the API key is missing or wrong",
+        expected=" or ".join(("`Authorization: Bearer KEY`", *(f"`{name}: KEY`" for name in KEY_HEADERS))),
+        do="ask the person who runs this node for the key",
+    )
 
 
 def is_open(path: str) -> bool:

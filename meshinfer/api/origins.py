@@ -2,13 +2,15 @@
 
 Browsers, and desktop apps that are made of web pages (Obsidian, VS Code, Tauri), name the origin of a page in each
 request and let the page read a response only if its CORS headers name that origin. So an app of another origin gets in
-only by name: `--allow-origin app://obsidian.md`. There is no wildcard, because every page on the web would match it.
+with the API key, or by name: `--allow-origin app://obsidian.md`. There is no wildcard, because every page on the web would
+match it. Credentials are never allowed, so a browser sends no cookie with a request that needs a preflight.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from typing import Literal
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers
@@ -63,6 +65,28 @@ def host_name(host: str) -> str:
         return ""
 
 
+def own_origins(host: str) -> tuple[str, ...]:
+    """The origins of a page that was loaded from `host`, which may have a port."""
+    return tuple(f"{scheme}://{host.lower().removesuffix(port)}" for scheme, port in _DEFAULT_PORTS.items() if host)
+
+
+def forwarded(request: Headers, field: Literal["host", "proto"]) -> str:
+    """What the proxy nearest to the browser reports in `Forwarded` (RFC 7239) or `X-Forwarded-…`. Empty without one.
+
+    Any client can send these headers, so they never grant access alone.
+    """
+    for pair in request.get("forwarded", "").partition(",")[0].split(";"):
+        name, _, value = pair.partition("=")
+        if name.strip().lower() == field:
+            return value.strip().strip('"').lower()
+    return request.get(f"x-forwarded-{field}", "").partition(",")[0].strip().lower()
+
+
+def is_preflight(method: str, request: Headers) -> bool:
+    """Whether a browser asks if a page of another origin may send a request."""
+    return method == "OPTIONS" and "origin" in request and "access-control-request-method" in request
+
+
 class AllowedOrigins:
     """The origins that the operator let in."""
 
@@ -73,16 +97,16 @@ class AllowedOrigins:
     def __contains__(self, origin: str) -> bool:
         return origin.casefold() in self._origins
 
-    def cors_headers(self, request: Headers) -> dict[str, str]:
-        """The headers that let an allowed app read the response; none for other clients."""
+    def cors_headers(self, request: Headers, *, any_origin: bool = False) -> dict[str, str]:
+        """The headers that let an allowed app read the response; none for other clients, unless `any_origin`."""
         origin = request.get("origin", "")
-        if origin not in self:
+        if not origin or not (any_origin or origin in self):
             return {}
         return {"access-control-allow-origin": origin, "access-control-expose-headers": _READABLE, "vary": "origin"}
 
-    def preflight_headers(self, method: str, request: Headers) -> dict[str, str] | None:
-        """The answer to a browser that asks whether an allowed app may send a request. None: this is no such question."""
-        if method != "OPTIONS" or "access-control-request-method" not in request or not self.cors_headers(request):
+    def preflight_headers(self, method: str, request: Headers, *, any_origin: bool = False) -> dict[str, str] | None:
+        """The response to the preflight of an allowed app, or with `any_origin` of any. None for other requests."""
+        if not is_preflight(method, request) or not self.cors_headers(request, any_origin=any_origin):
             return None
         headers = {"access-control-allow-methods": _METHODS, "access-control-max-age": str(PREFLIGHT_SECONDS)}
         if wanted := request.get("access-control-request-headers"):

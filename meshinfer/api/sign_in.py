@@ -9,6 +9,11 @@ stays valid when the node restarts, and all cookies end when the API key changes
 
 Scripts cannot read the cookie (HttpOnly), and requests that come from other sites do not carry it (SameSite=Strict).
 Ports do not separate sites, so `Guard` also checks `Sec-Fetch-Site`.
+
+Behind a proxy, `Host` and `Origin` name an address that the node does not know. The cookie therefore has a signature of
+the two with which its browser proved the key, and counts for those, but for no other foreign ones:
+
+    TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
 """
 
 from __future__ import annotations
@@ -18,10 +23,9 @@ import hmac
 import secrets
 import time
 from collections.abc import Callable
-from http.cookies import CookieError, SimpleCookie
 
 from starlette.datastructures import Headers
-from starlette.requests import Request
+from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
 from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
@@ -29,6 +33,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 from meshinfer.api.body import read_json_object
 from meshinfer.api.description import described
 from meshinfer.api.errors import NotAllowed
+from meshinfer.api.origins import forwarded, host_name, own_origins
 from meshinfer.config import Settings
 
 SIGN_IN_PATH = "/page/sign-in"
@@ -49,18 +54,24 @@ class SignInCookies:
         # Browsers share cookies between all ports of a host, so nodes with different keys need different names.
         self.cookie_name = f"meshinfer-{self._sign('name')[:8]}"
 
-    def new_cookie(self) -> str:
-        return self._make("cookie", COOKIE_SECONDS)
+    def new_cookie(self, *addresses: str) -> str:
+        """`addresses` are the host name and the origin at which the browser signs in."""
+        token = self._make("cookie", COOKIE_SECONDS)
+        return "~".join((token, *(self._sign(f"address {token} {address}") for address in addresses)))
 
-    def is_signed_in(self, headers: Headers) -> bool:
-        """Whether this request carries a valid cookie and comes from the page itself."""
+    def is_signed_in(self, headers: Headers, at: str | None = None) -> bool:
+        """Whether this request carries a valid cookie and comes from the page itself.
+
+        With `at`, a host name or an origin, the browser must have signed in there.
+        """
         if headers.get("sec-fetch-site", "same-origin") not in {"same-origin", "none"}:
             return False
-        try:
-            cookie = SimpleCookie(headers.get("cookie", "")).get(self.cookie_name)
-        except CookieError:
+        # `http.cookies` would drop all cookies if another app of this host has set one with JSON in it.
+        token, *addresses = cookie_parser(headers.get("cookie", "")).get(self.cookie_name, "").split("~")
+        if not self._is_valid("cookie", token):
             return False
-        return cookie is not None and self._is_valid("cookie", cookie.value)
+        wanted = self._sign(f"address {token} {at}").encode()
+        return at is None or any(hmac.compare_digest(address.encode(), wanted) for address in addresses)
 
     def new_link(self) -> str:
         """The secret of a link that signs one browser in."""
@@ -120,7 +131,8 @@ class SignInApi:
             )
         if not link and not hmac.compare_digest(key.encode(), self._key):
             raise NotAllowed("this is not the API key of this node", do="ask the person who runs this node for the key")
-        return self._with_cookie(request, self._cookies.new_cookie(), COOKIE_SECONDS)
+        cookie = self._cookies.new_cookie(host_name(request.headers.get("host", "")), _page_origin(request))
+        return self._with_cookie(request, cookie, COOKIE_SECONDS)
 
     @described(status=204, media_types=())
     async def _sign_out(self, request: Request) -> Response:
@@ -135,6 +147,19 @@ class SignInApi:
             max_age=seconds,
             httponly=True,
             samesite="strict",
-            secure=request.url.scheme == "https",
+            secure=_is_https(request),
         )
         return response
+
+
+def _is_https(request: Request) -> bool:
+    """Whether the browser uses HTTPS. Its `Origin` also tells that behind a proxy that adds no headers."""
+    origin_scheme = request.headers.get("origin", "").partition(":")[0]
+    return "https" in (request.scope["scheme"], forwarded(request.headers, "proto"), origin_scheme)
+
+
+def _page_origin(request: Request) -> str:
+    """The origin of the page as the browser sees it."""
+    headers = request.headers
+    origins = own_origins(forwarded(headers, "host") or headers.get("host", "")) or ("", "")
+    return headers.get("origin", origins[_is_https(request)]).lower()

@@ -98,6 +98,7 @@ LAN = {"api_host": "192.0.2.7", "api_key": "s3cret"}
         ({"authorization": "Bearer s3cret"}, "open"),
         ({"authorization": "bearer  s3cret "}, "open"),
         ({"x-api-key": "s3cret"}, "open"),
+        ({"x-api-key": "s3cret", "authorization": "Bearer unused"}, "open"),
         ({"authorization": "Bearer s3cre"}, "invalid_api_key"),
         ({"authorization": "Basic s3cret"}, "invalid_api_key"),
         ({"x-api-key": "\xff"}, "invalid_api_key"),
