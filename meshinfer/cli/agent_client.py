@@ -154,7 +154,7 @@ def _no_agent(error: httpx.ConnectError | httpx.ConnectTimeout, url: str) -> NoA
     what = f"no agent answers at {url}"
     if parts.scheme == "https" and "SSL" in str(error):
         return NoAgent(f"{what}: it does not use TLS", do=f"write http://{parts.netloc}")
-    if _is_here(host):
+    if is_this_machine(host):
         return NoAgent(
             what, do="start one with `meshinfer up`, or name another with --home, --api ADDRESS or MESHINFER_API"
         )
@@ -167,7 +167,7 @@ def _no_agent(error: httpx.ConnectError | httpx.ConnectTimeout, url: str) -> NoA
     )
 
 
-def _is_here(host: str) -> bool:
+def is_this_machine(host: str) -> bool:
     """Whether this names the machine itself."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback

@@ -10,6 +10,7 @@ import typer
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli import (
     chat,
+    config,
     connect,
     launch,
     leave,
@@ -106,6 +107,7 @@ app.command(rich_help_panel="This node")(leave.leave)
 app.command(rich_help_panel="This node")(membership.join)
 app.command(rich_help_panel="This node")(membership.invite)
 app.add_typer(models.app, name="models", cls=_Models, rich_help_panel="This node")
+app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
 app.command(rich_help_panel="This node")(doctor)
 app.command(rich_help_panel="This node")(share)
 app.add_typer(service.app, name="service", cls=_Group, rich_help_panel="This node")

@@ -17,6 +17,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory
 from meshinfer.cli.completion import mesh_models
+from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.config import default_home
 
 Value = TypeVar("Value")
@@ -126,6 +127,22 @@ def home_named(context: typer.Context) -> Path | None:
     return context.meta.get(_HOME)
 
 
+def _key_or_stored(context: typer.Context, key: str) -> str:
+    """`key`, or else the key in the home's settings. That one is never sent to another agent than the home's."""
+    if key or context.resilient_parsing:
+        return key
+    home, api = home_or_default(home_named(context)), context.params.get("api")
+    stored = stored_api_key(home)
+    if stored and api:
+        from meshinfer.transport.home_lock import api_of  # noqa: PLC0415 - takes 50 ms
+
+        own = urlsplit(api_of(home) or "")
+        asked = urlsplit(api)
+        is_own = asked.port == own.port and asked.hostname in {own.hostname, "localhost", "127.0.0.1"}
+        return stored if own.port and is_own else ""
+    return stored
+
+
 ModelArgument = Annotated[
     str,
     typer.Argument(
@@ -193,6 +210,7 @@ HomeOption = Annotated[
     typer.Option(
         "--home",
         callback=_note_home,
+        is_eager=True,  # `_key_or_stored` needs it
         metavar="DIRECTORY",
         envvar="MESHINFER_HOME",
         show_default="this platform's data directory",
@@ -206,6 +224,7 @@ ApiOption = Annotated[
         "--api",
         envvar="MESHINFER_API",
         parser=api_url,
+        is_eager=True,  # `_key_or_stored` needs it
         metavar="ADDRESS",
         show_default="the agent of the home",
         help="Ask another agent, at the address that `meshinfer up` prints there, or HOST:PORT.",
@@ -216,8 +235,9 @@ ApiKeyOption = Annotated[
     typer.Option(
         "--api-key",
         envvar="MESHINFER_API_KEY",
+        callback=_key_or_stored,
         metavar="KEY",
-        show_default=False,
+        show_default="the one in the home's settings",
         help="The agent's API key, if it requires one.",
     ),
 ]
@@ -225,4 +245,4 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JS
 
 
 def home_or_default(home: Path | None) -> Path:
-    return home or default_home()
+    return (home or default_home()).expanduser()

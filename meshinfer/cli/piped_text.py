@@ -17,6 +17,7 @@ import stat
 import sys
 from collections.abc import Sequence
 
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.terminal import err
 
@@ -76,12 +77,7 @@ def _read() -> str:
 
 
 def _text(content: bytes, what: str) -> str:
-    """`content` as text. Old encodings are read as Windows-1252, which has a character for almost every byte."""
-    if content.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return content.decode("utf-16", errors="replace")
-    if b"\0" in content:
+    text = decode_text(content)
+    if "\0" in text:
         raise BadInput(f"{what} is not text", do="extract its text first, for example with `pdftotext`")
-    try:
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return content.decode("cp1252", errors="replace")
+    return text

@@ -1,19 +1,97 @@
-"""`meshinfer up --set NAME=VALUE`: any setting of `config.Settings`, also those without an option of their own."""
+"""Names and values of `config.Settings` as people write them: for `up --set`, `meshinfer config` and the settings file."""
 
 from __future__ import annotations
 
+import ast
+import difflib
+import functools
+import inspect
+import itertools
 import math
-from collections.abc import Iterable
-from dataclasses import fields, replace
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from types import UnionType
+from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import parse_bytes
+from meshinfer.base.units import format_bytes, parse_bytes, parse_duration, parse_memory
 from meshinfer.config import Settings
 
-_OWN_OPTION = {"home", "mesh_key_file", "peers", "allow_origins", "allow_hosts", "pinned_models"}
-"""These need more than one word of text, and have options."""
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+SECRETS = frozenset({"api_key"})
+"""Settings whose values are never printed."""
+
+_SHOWN_AS = {
+    "memory_limit_bytes": "memory",
+    "context_tokens": "context",
+    "keep_alive_seconds": "keep_alive",
+    "listen_port": "port",
+    "leave_at_battery_percent": "leave_at_battery",
+}
+"""Settings that go by the name of their option of `up`. The name of the field is accepted too."""
+_ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
+    "open": "open_mesh",
+    "peer": "peers",
+    "pin": "pinned_models",
+    "allow_origin": "allow_origins",
+    "allow_host": "allow_hosts",
+    "models": "models_dir",
+}
+_RANGES: Mapping[str, tuple[float, float]] = {
+    "listen_port": (0, 65535),
+    "api_port": (0, 65535),
+    "memory_reserve": (0, 0.99),
+    "leave_at_battery_percent": (0, 100),
+    **dict.fromkeys(("context_tokens", "concurrency", "prefill_chunk_tokens", "instances_per_model"), (1, math.inf)),
+    **dict.fromkeys(("request_queue_limit", "api_body_limit_bytes"), (1, math.inf)),
+    **dict.fromkeys(("lease_seconds", "call_timeout_seconds", "load_stall_seconds"), (0.001, math.inf)),
+    "api_heartbeat_seconds": (0.001, math.inf),
+}
+"""Inclusive limits. Other numbers only have to be finite and not negative."""
 _SWITCH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+
+
+@functools.cache
+def kinds() -> dict[str, Any]:
+    """The type of each setting, without `| None`. The home is no setting: it holds them."""
+    hints = {name: kind for name, kind in get_type_hints(Settings).items() if name != "home"}
+    return {name: get_args(kind)[0] if isinstance(kind, UnionType) else kind for name, kind in hints.items()}
+
+
+def descriptions() -> dict[str, str]:
+    """The docstring of each setting in config.py, as one line."""
+    definition = cast(ast.ClassDef, ast.parse(inspect.getsource(Settings)).body[0])
+    return {
+        ast.unparse(field.target): " ".join(str(after.value.value).split())
+        for field, after in itertools.pairwise(definition.body)
+        if isinstance(field, ast.AnnAssign) and isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant)
+    }
+
+
+def shown_name(field: str) -> str:
+    """The name under which users see a field of `Settings`."""
+    return _SHOWN_AS.get(field, field)
+
+
+def field_named(name: str) -> str:
+    """The field of `Settings` that `name` means: `keep-alive` is `keep_alive_seconds`.
+
+    Raises:
+        BadInput: there is none. The error suggests similar names.
+    """
+    plain = name.strip().lstrip("-").replace("-", "_").replace(".", "_").lower()
+    known = {field: field for field in kinds()} | _ALIASES
+    if plain in known:
+        return known[plain]
+    similar = difflib.get_close_matches(plain, known, cutoff=0.7) or [each for each in known if plain in each]
+    names = list(dict.fromkeys(shown_name(known[each]) for each in similar))[:3]
+    raise BadInput(
+        f"there is no setting {name[:64]!r}",
+        expected=" or ".join(names) or "one of the names that `meshinfer config` lists",
+    )
 
 
 def with_values(settings: Settings, assignments: Iterable[str]) -> Settings:
@@ -22,37 +100,114 @@ def with_values(settings: Settings, assignments: Iterable[str]) -> Settings:
     Raises:
         BadInput: there is no such setting, or the value has another type.
     """
-    kinds = {name: kind for name, kind in get_type_hints(Settings).items() if name not in _OWN_OPTION}
     values: dict[str, Any] = {}
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
-        name = name.strip().replace("-", "_").lower()
-        if not equals or name not in kinds:
-            known = ", ".join(field.name for field in fields(Settings) if field.name in kinds)
-            raise BadInput(
-                f"{assignment!r} is not a setting with a value", expected=f"NAME=VALUE with one of these names: {known}"
-            )
-        values[name] = _value(name, kinds[name], text.strip())
+        field = field_named(name)
+        if not equals:
+            raise BadInput(f"{assignment!r} has no value", expected="NAME=VALUE")
+        values[field] = parse_value(field, text)
     return replace(settings, **values)
 
 
-def _value(name: str, kind: Any, text: str) -> Any:
-    if get_origin(kind) is Literal:
-        if text not in get_args(kind):
-            raise BadInput(f"{name}={text}", expected=" or ".join(get_args(kind)))
-        return text
-    if kind is bool:
-        if text.lower() not in _SWITCH:
-            raise BadInput(f"{name}={text}", expected="true or false")
-        return _SWITCH[text.lower()]
+def parse_value(field: str, given: object, base: Path = Path()) -> Any:
+    """The value of a setting, from text or from a TOML value. A relative path starts at `base`.
+
+    Raises:
+        BadInput: the setting cannot have this value.
+    """
+    kind = kinds()[field]
+    if get_origin(kind) is tuple:
+        items = cast(list[object], given) if isinstance(given, list) else [given]
+        words = [word for item in items for word in re.split(r"[,\s]+", _text(field, item)) if word]
+        return tuple(map(_item_parser(field), words))
+    text = _text(field, given)
+    if kind is Path:
+        return _path(field, text, base)
     if kind is str:
+        if field in SECRETS and not text.isascii():
+            raise _wrong(field, text, "ASCII characters, because clients send it in an HTTP header")
+        if field.endswith("_host") and not re.fullmatch(r"[\w.-]+|\[?[0-9a-fA-F.]*:[0-9a-fA-F.]*:[\w:.%]*\]?", text):
+            raise _wrong(field, text, "an address without a port, such as 127.0.0.1 or 0.0.0.0")
         return text
-    if name.endswith("_bytes") and not text.isdigit():
-        return parse_bytes(text)
+    if kind is bool or get_origin(kind) is Literal:
+        choices = _SWITCH if kind is bool else {each: each for each in get_args(kind)}
+        if text.lower() not in choices:
+            raise _wrong(field, text, "true or false" if kind is bool else " or ".join(choices))
+        return choices[text.lower()]
+    return _number(field, kind, text)
+
+
+def format_value(field: str, value: Any) -> str:
+    """A value as text that `parse_value` accepts, with a unit where one is exact."""
+    if isinstance(value, tuple):
+        return ", ".join(cast(tuple[str, ...], value))
+    if isinstance(value, bool):
+        return str(value).lower()
+    if value and "_bytes" in field:
+        short = format_bytes(value).replace(".00 ", " ").replace(".0 ", " ").replace(" ", "")
+        return short if parse_bytes(short) == value else str(value)
+    if value and field.endswith("_seconds"):
+        unit, seconds = next((each for each in (("h", 3600), ("m", 60)) if value % each[1] == 0), ("s", 1))
+        return f"{value / seconds:.10g}{unit}"
+    return "" if value is None else f"{value:.10g}" if isinstance(value, float) else str(value)
+
+
+def _text(field: str, given: object) -> str:
+    if not isinstance(given, str | int | float):
+        raise _wrong(field, str(given), "a single number, text, true or false")
+    text = str(given).lower() if isinstance(given, bool) else str(given).strip()
+    if re.search("[\0-\x08\n-\x1f\x7f\ud800-\udfff]", text):
+        raise _wrong(field, text, "one line of text")
+    return text
+
+
+def _path(field: str, text: str, base: Path) -> Path | None:
     try:
-        value = kind(text)
+        return (base / Path(text).expanduser()).absolute() if text else None
+    except RuntimeError:  # `~name` of an unknown user
+        raise _wrong(field, text, "a path") from None
+
+
+def _number(field: str, kind: Any, text: str) -> float:
+    low, high = _RANGES.get(field, (0, math.inf))
+    try:
+        if field == "memory_limit_bytes":
+            from meshinfer.serving.machine.available_memory import total_bytes
+
+            value = parse_memory(text, total_bytes())
+        elif "_bytes" in field:
+            value = parse_bytes(text)
+        elif field.endswith("_seconds"):
+            value = 0.0 if text.lower() == "never" else parse_duration(text)
+        elif text.endswith("%") and field in {"memory_reserve", "leave_at_battery_percent"}:
+            value = float(text[:-1]) / (100 if field == "memory_reserve" else 1)
+        elif field.endswith("_tokens") and text[-1:].lower() == "k":
+            value = int(text[:-1]) * 1024
+        else:
+            value = kind(text)
+    except BadInput as error:
+        raise _wrong(field, text, error.expected) from None
     except ValueError:
-        value = -1
-    if not 0 <= value < math.inf:
-        raise BadInput(f"{name}={text}", expected="a whole number" if kind is int else "a number")
+        value = math.nan
+    if not low <= value <= high or value == math.inf:
+        limits = f"from {low:g} to {high:g}" if high < math.inf else f"of at least {low:g}"
+        raise _wrong(field, text, f"{'a whole number' if kind is int else 'a number'} {limits}")
     return value
+
+
+def _item_parser(field: str) -> Callable[[str], str]:
+    if field == "pinned_models":
+        from meshinfer.models.catalogue import parse_model_name
+
+        return parse_model_name
+    if field in {"allow_origins", "allow_hosts"}:
+        from meshinfer.api.origins import parse_host, parse_origin
+
+        return parse_origin if field == "allow_origins" else parse_host
+    return str
+
+
+def _wrong(field: str, text: str, expected: str) -> BadInput:
+    value = "this value" if field in SECRETS else repr(text[:64])
+    return BadInput(f"{shown_name(field)} cannot be {value}", expected=expected)

@@ -19,7 +19,7 @@ import queue
 import signal
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.table import Table
@@ -33,7 +33,6 @@ from meshinfer.cli.membership import print_invitation
 from meshinfer.cli.options import (
     HomeOption,
     duration,
-    home_or_default,
     host_name,
     memory_size,
     model_id,
@@ -41,6 +40,7 @@ from meshinfer.cli.options import (
     web_origin,
 )
 from meshinfer.cli.settings import with_values
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.config import Settings
 
@@ -98,7 +98,7 @@ def up(
         ),
     ] = False,
     port: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--port",
             metavar="PORT",
@@ -106,8 +106,9 @@ def up(
             max=65535,
             rich_help_panel=_NETWORK,
             help="Port for other agents. 0: any free port.",
+            show_default=str(_DEFAULTS.listen_port),
         ),
-    ] = _DEFAULTS.listen_port,
+    ] = None,
     peer: Annotated[
         list[str] | None,
         typer.Option(
@@ -143,16 +144,17 @@ def up(
         ),
     ] = False,
     api_host: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--api-host",
             metavar="HOST",
             rich_help_panel=_API,
             help="Address of the API. Any address except loopback requires an API key.",
+            show_default=_DEFAULTS.api_host,
         ),
-    ] = _DEFAULTS.api_host,
+    ] = None,
     api_port: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--api-port",
             metavar="PORT",
@@ -160,10 +162,11 @@ def up(
             max=65535,
             rich_help_panel=_API,
             help="Port of the API. 0: any free port.",
+            show_default=str(_DEFAULTS.api_port),
         ),
-    ] = _DEFAULTS.api_port,
+    ] = None,
     api_key: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--api-key",
             envvar="MESHINFER_API_KEY",
@@ -172,7 +175,7 @@ def up(
             rich_help_panel=_API,
             help="API key that clients must send.",
         ),
-    ] = "",
+    ] = None,
     api_without_key: Annotated[
         bool,
         typer.Option(
@@ -215,35 +218,38 @@ def up(
         ),
     ] = None,
     context: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--context",
             metavar="TOKENS",
             min=1,
             rich_help_panel=_MACHINE,
-            help="Context to reserve per conversation, in tokens, when a request places its model.",
+            help="Tokens of KV cache to reserve per conversation at first. It grows when conversations need more.",
+            show_default=str(_DEFAULTS.context_tokens),
         ),
-    ] = _DEFAULTS.context_tokens,
+    ] = None,
     concurrency: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--concurrency",
             metavar="COUNT",
             min=1,
             rich_help_panel=_MACHINE,
             help="Number of conversations to reserve memory for when a request places its model.",
+            show_default=str(_DEFAULTS.concurrency),
         ),
-    ] = _DEFAULTS.concurrency,
+    ] = None,
     activations: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--activations",
             metavar="exact|auto",
             rich_help_panel=_MACHINE,
             help="auto: when a request places its model, activations may be sent with less precision over slow links. That "
             "can change tokens.",
+            show_default=_DEFAULTS.activations,
         ),
-    ] = _DEFAULTS.activations,
+    ] = None,
     keep_alive: Annotated[
         float | None,
         typer.Option(
@@ -262,11 +268,11 @@ def up(
             parser=model_id,
             metavar="MODEL",
             rich_help_panel=_MACHINE,
-            help="Do not unload this model for lack of requests, on any node. Can be repeated.",
+            help="Load this model at the start, and never unload it for lack of requests or memory. Can be repeated.",
         ),
     ] = None,
     leave_at_battery: Annotated[
-        float,
+        float | None,
         typer.Option(
             "--leave-at-battery",
             metavar="PERCENT",
@@ -274,15 +280,16 @@ def up(
             max=100,
             rich_help_panel=_MACHINE,
             help="Leave, as with Ctrl-C, when the battery discharges to this level. 0: never.",
+            show_default=str(_DEFAULTS.leave_at_battery_percent),
         ),
-    ] = _DEFAULTS.leave_at_battery_percent,
+    ] = None,
     assignments: Annotated[
         list[str] | None,
         typer.Option(
             "--set",
             metavar="NAME=VALUE",
             rich_help_panel=_MACHINE,
-            help="Any other setting of meshinfer/config.py, such as request_queue_limit=128. Can be repeated.",
+            help="Any setting that `meshinfer config` lists, such as request_queue_limit=128. Can be repeated.",
         ),
     ] = None,
     as_json: Annotated[
@@ -300,36 +307,50 @@ def up(
     verbose: Annotated[
         int, typer.Option("--verbose", "-v", count=True, show_default=False, help="Log more. Twice: log everything.")
     ] = 0,
+    models_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--models-dir",
+            metavar="DIRECTORY",
+            file_okay=False,
+            show_default="models in the home",
+            rich_help_panel=_MACHINE,
+            help="Where models are stored, for example on an external disk (also: MESHINFER_MODELS).",
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running answers.
 
-    The first start creates a mesh and prints the join code for other laptops.
+    The first start creates a mesh and prints the join code for other laptops. Options apply to this start only;
+    `meshinfer config set` makes them permanent.
     """
-    settings = Settings(
-        home=home_or_default(home).expanduser().absolute(),
-        name=name,
-        open_mesh=open_mesh,
-        mesh_key_file=mesh_key_file,
-        listen_port=port,
-        api_host=api_host,
-        api_port=api_port,
-        api_key=api_key,
-        api_without_key=api_without_key,
-        allow_origins=tuple(allow_origin or ()),
-        allow_hosts=tuple(allow_host or ()),
-        peers=peer_addresses(peer or ()),
-        discovery=not no_discovery,
-        loopback=loopback,
-        trust_lan=trust_lan,
-        memory_limit_bytes=memory or 0,
-        context_tokens=context,
-        concurrency=concurrency,
-        leave_at_battery_percent=leave_at_battery,
-        keep_alive_seconds=keep_alive or 0.0,
-        pinned_models=tuple(ModelId(each) for each in pin or ()),
-    )
+    options: dict[str, Any] = {
+        "name": name or None,
+        "models_dir": models_dir and models_dir.expanduser().absolute(),
+        "open_mesh": open_mesh or None,
+        "mesh_key_file": mesh_key_file,
+        "listen_port": port,
+        "api_host": api_host,
+        "api_port": api_port,
+        "api_key": api_key,
+        "api_without_key": api_without_key or None,
+        "allow_origins": tuple(allow_origin or ()) or None,
+        "allow_hosts": tuple(allow_host or ()) or None,
+        "peers": peer_addresses(peer or ()) or None,
+        "discovery": False if no_discovery else None,
+        "loopback": loopback or None,
+        "trust_lan": trust_lan or None,
+        "memory_limit_bytes": memory,
+        "context_tokens": context,
+        "concurrency": concurrency,
+        "leave_at_battery_percent": leave_at_battery,
+        "keep_alive_seconds": keep_alive,
+        "pinned_models": tuple(ModelId(each) for each in pin or ()) or None,
+    }
+    given = {field: value for field, value in options.items() if value is not None}
+    settings = dataclasses.replace(settings_of(home), **given)
     try:
-        settings = with_values(settings, [f"activations={activations}"])
+        settings = with_values(settings, [] if activations is None else [f"activations={activations}"])
     except BadInput as error:
         raise typer.BadParameter(str(error), param_hint="--activations") from error
     try:
