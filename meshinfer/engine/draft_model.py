@@ -33,12 +33,16 @@ class DraftModel:
         self._stage = seat.stage
         self._own_vocab_size = seat.vocab_size
         self._vocab_size = min(seat.vocab_size, vocab_size)
-        self._context_tokens = context_tokens
+        self._context_tokens = self._longest_tokens = context_tokens
         self._read: list[int] = []
         """The tokens in its caches."""
         self._caches = self._stage.make_cache()
         self.can_guess = all(type(cache) is KVCache for cache in self._caches)
         """Whether its caches can drop wrong guesses."""
+
+    def set_limit(self, tokens: int) -> None:
+        """Follow no text that is longer: memory is reserved for this many tokens."""
+        self._context_tokens = min(self._longest_tokens, tokens)
 
     def forget(self) -> None:
         """Free the caches. Call this before another session is followed."""

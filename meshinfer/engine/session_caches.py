@@ -108,12 +108,12 @@ class SessionTable:
 
     Args:
         max_sessions: maximum number of running sessions: the placement's concurrency.
-        context_tokens: context reserved for each session.
+        context_tokens: the KV pool has this many tokens for each of them. One session may take all of it.
     """
 
     def __init__(self, max_sessions: int, context_tokens: int) -> None:
         self._max_sessions = max_sessions
-        self._context_tokens = context_tokens
+        self.pool_tokens = max_sessions * context_tokens
         self.token_bytes = 0
         """Size of one token's keys and values in this stage; 0 until a step has run."""
         self.fixed_bytes = 0
@@ -134,6 +134,15 @@ class SessionTable:
         """Size of all kept caches and replay logs."""
         logs = sum(trace.log.size_bytes for trace in self._running.values() if trace.log)
         return logs + sum(kept.size_bytes for kept in self._kept)
+
+    def resize(self, max_sessions: int, context_tokens: int) -> None:
+        """Take the limits of another epoch."""
+        self._max_sessions, self.pool_tokens = max_sessions, max_sessions * context_tokens
+
+    def clear(self) -> None:
+        """Forget all sessions and kept caches."""
+        self._running.clear()
+        self._kept.clear()
 
     def places_held(self, now: float) -> int:
         """Number of places that are reserved for interrupted sessions."""
@@ -235,7 +244,7 @@ class SessionTable:
         for number, trace in self._running.items():
             lengths[trace.batch or -number].append(len(trace.tokens))
         used_tokens = sum(len(each) * max(each) for each in lengths.values()) + len(lengths[growing]) * step_tokens
-        free_tokens = max(0, self._max_sessions * self._context_tokens - used_tokens)
+        free_tokens = max(0, self.pool_tokens - used_tokens)
         free_bytes = free_tokens * self.token_bytes + (self._max_sessions - len(running)) * self.fixed_bytes
         interrupted = [kept for kept in self._kept if kept.is_interrupted]
         # They were counted when they ran, so each needs only a place.

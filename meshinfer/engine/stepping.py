@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import mlx.core as mx
@@ -33,6 +33,7 @@ from meshinfer.engine.next_step import NextStep
 from meshinfer.engine.replay_log import ReplayLog, StepOutputs
 from meshinfer.engine.session_caches import LEAST_SHARED_TOKENS, SessionTable, Trace
 from meshinfer.engine.structure import ArraySpec
+from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import Kept, Part, StepControl
 
@@ -47,7 +48,7 @@ class Stepper:
         seat: the loaded layers.
         max_rows: maximum number of sessions in a step.
         max_tokens: maximum size of a step, rows × length.
-        context_tokens: maximum length of a session.
+        context_tokens: the KV pool has this many tokens for each of `max_rows`. One session may take all of it.
     """
 
     def __init__(self, seat: LoadedSeat, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
@@ -57,6 +58,8 @@ class Stepper:
         self._max_rows = max_rows if seat.stage.structure.batches else 1
         self._max_tokens = max_tokens
         self._context_tokens = context_tokens
+        self._cache_sizes: list[_CacheSize] = []
+        """Of each cache of this stage's layers; empty until a step has run."""
         self._steps = 0
         stage = seat.stage
         self._produced = () if stage.is_last else stage.structure.carried_arrays[stage.end]
@@ -115,11 +118,22 @@ class Stepper:
         """Upper bound for the tensors of one step. The previous stage sends its own float type: at most 4 bytes."""
         carried = self.stage.carried_shapes(1, self._max_tokens)
         step = 4 * self._max_tokens + sum(4 * math.prod(spec.shape) for spec in carried)
-        return max(step, 4 * self._context_tokens)  # a recall step contains all token ids of its session
+        return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
 
     def set_stage(self, index: int, count: int) -> None:
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""
         self._stage_index, self._stage_count = index, count
+
+    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
+        """Take the limits of another epoch, while no session runs. The prefix cache stays as far as it fits."""
+        self._max_rows = max_rows if self.stage.structure.batches else 1
+        self._max_tokens, self._context_tokens = max_tokens, context_tokens
+        self.caches = CacheTable(self.stage, max_rows)
+        self.sessions.resize(max_rows, context_tokens)
+        self._count_cache_sizes()
+        self.sessions.evict_to_fit()
+        if self.draft is not None:
+            self.draft.set_limit(context_tokens)
 
     def warm_up(self, tokens: int) -> None:
         """Warm up: run one forward pass on dummy tokens and discard the result."""
@@ -335,7 +349,7 @@ class Stepper:
         self._captured.clear()
         self.caches.clear()
         self._unrecorded = None
-        self._sessions = SessionTable(self._max_rows, self._context_tokens)
+        self._sessions.clear()
         mx.clear_cache()
 
     def _apply(self, control: StepControl, length: int = 0) -> None:
@@ -381,12 +395,24 @@ class Stepper:
             if trace.log is not None:
                 taken = taken or StepOutputs(self._produced, outputs, tokens.shape[1])
                 trace.log.append(taken, row, count)
-        if self.sessions.token_bytes + self.sessions.fixed_bytes == 0:
-            in_flight = self._max_tokens // self._max_rows
-            sizes = [_sizes(own, self._context_tokens, in_flight) for own in self.stage.own_caches(cache)]
-            self.sessions.token_bytes = sum(per_token for per_token, _ in sizes)
-            self.sessions.fixed_bytes = sum(fixed for _, fixed in sizes)
+        if not self._cache_sizes:
+            distinct = {id(own): own for own in cache}.values()  # with shadows, as in the size of kept caches
+            self._cache_sizes = [size for own in distinct for size in _sizes(own)]
+            self._count_cache_sizes()
         self.sessions.evict_to_fit()
+
+    def _count_cache_sizes(self) -> None:
+        """Tell the session table what a token and a session take."""
+        chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, self._max_rows)
+        sessions = self._sessions
+        sessions.token_bytes = sessions.fixed_bytes = 0
+        for size in self._cache_sizes:
+            sessions.fixed_bytes += size.state_bytes
+            # A sliding window also holds the latest chunk. One that exceeds a session's share of the pool counts per token.
+            if size.window_tokens and size.window_tokens + chunk_tokens <= self._context_tokens:
+                sessions.fixed_bytes += size.token_bytes * (size.window_tokens + chunk_tokens)
+            else:
+                sessions.token_bytes += size.token_bytes
 
     def _one_session(self, control: StepControl) -> tuple[int, Trace]:
         numbers = [number for number, _, _ in control.rows]
@@ -437,7 +463,7 @@ class Stepper:
         if ids.spec.dtype != "int32" or len(ids.spec.shape) != 2:
             raise ProtocolError(f"token ids as {ids.spec}", expected="int32 [rows, length]")
         rows, length = ids.spec.shape
-        most = self._context_tokens if control.recalls else self._max_tokens
+        most = self._sessions.pool_tokens if control.recalls else self._max_tokens
         if rows != len(control.rows) or not 1 <= rows <= self._max_rows or not 1 <= rows * length <= most:
             raise ProtocolError(
                 f"a step of {rows} × {length} tokens for {len(control.rows)} sessions",
@@ -464,20 +490,23 @@ def as_tensors(arrays: Sequence[mx.array]) -> tuple[Tensor, ...]:
     )
 
 
-def _sizes(cache: Any, context_tokens: int, in_flight: int) -> tuple[int, int]:
-    """Bytes that the cache of one sequence takes for each token, and those that it takes at any length.
+@dataclass(frozen=True, slots=True)
+class _CacheSize:
+    """What one layer's cache takes for one sequence."""
 
-    A sliding window also holds the `in_flight` tokens of the last step.
-    """
+    token_bytes: int = 0
+    window_tokens: int = 0
+    """0: it has no sliding window."""
+    state_bytes: int = 0
+
+
+def _sizes(cache: Any) -> list[_CacheSize]:
     if isinstance(cache, CacheList):
-        parts = [_sizes(part, context_tokens, in_flight) for part in cache.caches]
-        return sum(per_token for per_token, _ in parts), sum(fixed for _, fixed in parts)
+        return [size for part in cache.caches for size in _sizes(part)]
     if isinstance(cache, ArraysCache):
-        return 0, sum(array.nbytes // array.shape[0] for array in cache.cache if array is not None)
+        return [_CacheSize(state_bytes=sum(one.nbytes // one.shape[0] for one in cache.cache if one is not None))]
     if not isinstance(cache, KVCache | BatchKVCache | RotatingKVCache | BatchRotatingKVCache) or cache.keys is None:
-        return 0, 0
+        return []
     arrays: Any = (cache.keys, cache.values)
     per_token = sum(array.shape[1] * array.shape[3] * array.dtype.size for array in arrays)
-    if isinstance(cache, RotatingKVCache | BatchRotatingKVCache):
-        return 0, per_token * min(cache.max_size + in_flight, context_tokens)
-    return per_token, 0
+    return [_CacheSize(per_token, cache.max_size if isinstance(cache, RotatingKVCache | BatchRotatingKVCache) else 0)]

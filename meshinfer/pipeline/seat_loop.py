@@ -37,7 +37,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import MOST_SEQUENCES
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.first_stage import FirstStage
+from meshinfer.pipeline.first_stage import FirstStage, max_step_tokens
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
@@ -125,8 +125,9 @@ class SeatLoop:
         self._following = stages[index + 1] if self._leads and index < last else ()
         """The seats of the next stage."""
         stepper.set_stage(index, last + 1)
+        concurrency, context_tokens = load.placement.concurrency, load.placement.context_tokens
+        stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
         self._first_stage = FirstStage(load, stepper, self._run_step, self._wait) if own == 0 else None
-        concurrency = load.placement.concurrency
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars) if own == stages[last][0] else None
         )

@@ -75,10 +75,10 @@ class WaitingSessions:
                 f"here is {self._load.instance_id} epoch {self._load.epoch}"
             )
         prompt, asked = len(record.token_ids), record.max_new_tokens
-        if prompt + asked > placement.context_tokens:
+        if prompt + asked > placement.pool_tokens:
             return "bad_input", (
                 f"a prompt of {prompt} tokens and {asked} new ones are {prompt + asked}; "
-                f"expected at most {placement.context_tokens}, for which this instance has reserved memory"
+                f"expected at most {placement.pool_tokens}, the size of this instance's KV cache"
             )
         greatest = max((*record.token_ids, *(token for token, _ in record.sampling.logit_bias)))
         if greatest >= self._vocab_size:

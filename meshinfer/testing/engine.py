@@ -481,6 +481,12 @@ class FakeRunner:
         if seat is None or session.epoch != seat.epoch:
             head_channel.deliver(SessionFailed(session.session_id, "refused", f"epoch {session.epoch} is stale"))
             return
+        if (tokens := len(session.token_ids) + session.max_new_tokens) > seat.placement.pool_tokens:
+            what = (
+                f"{tokens} tokens; expected at most {seat.placement.pool_tokens}, the size of this instance's KV cache"
+            )
+            head_channel.deliver(SessionFailed(session.session_id, "bad_input", what))
+            return
         places = self._places
         if places.waiting >= (self._fabric.max_returning if session.resumed else self._fabric.max_waiting):
             what = f"{places.taken} sessions run and {places.waiting} wait"

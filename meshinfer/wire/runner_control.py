@@ -72,7 +72,7 @@ class DialChannel:
 
 @dataclass(frozen=True, slots=True)
 class Rebind:
-    """Become this seat of the instance's next epoch. Layers, context and concurrency stay the same, so nothing is loaded.
+    """Become this seat of the instance's next epoch. The layers stay the same, so nothing is loaded; the KV pool may change.
 
     All sessions and channels of the old epoch end; the agent then announces new channels. The runner keeps what it can of
     the sessions, because their origins may reopen them.

@@ -169,7 +169,7 @@ def test_an_origin_that_has_vanished_is_let_go_and_may_come_back(pipeline: Pipel
 @pytest.mark.parametrize(
     ("record", "code", "what"),
     [
-        (session([1] * 500, 13), "bad_input", "500 tokens and 13 new ones are 513; expected at most 512"),
+        (session([1] * 2036, 13), "bad_input", "2036 tokens and 13 new ones are 2049; expected at most 2048"),
         (session([1, VOCABULARY], 5), "bad_input", f"token id {VOCABULARY}"),
         (session([1], 5, sampling=Sampling(0, logit_bias=((2**31 - 1, 1.0),))), "bad_input", "token id 2147483647"),
         (session([1], 5, emitted=2), "bad_input", "2 of 1 tokens"),
