@@ -106,6 +106,9 @@ class ModelAnswer(TypedDict):
     type: Literal["model"]
     display_name: str
     created_at: str
+    context_length: NotRequired[int]
+    max_model_len: NotRequired[int]
+    max_input_tokens: NotRequired[int]
 
 
 class ModelsAnswer(TypedDict):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from meshinfer.base.errors import MeshinferError, PeerLost
@@ -60,6 +60,8 @@ class Generated:
     top_logprobs: tuple[tuple[int, float], ...] = ()
     cached_tokens: int = 0
     """With the first token: how many tokens of the prompt did not have to be computed."""
+    node_ids: tuple[NodeId, ...] = field(default=(), compare=False)
+    """The nodes that computed it, in pipeline order."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -213,10 +213,11 @@ class Answering:
                 raise kind(f"node {self.this_node.called(node)} ended the answer: {what}", do=do)
             case Token():
                 if self.attempts.log.accept(record):
+                    instance = self.attempts.log.instance
+                    nodes = instance.placement.node_ids if instance else ()
+                    logprobs = record.logprob, record.top_logprobs
                     await self.events.send(
-                        Generated(
-                            record.index, record.token_id, record.logprob, record.top_logprobs, record.cached_tokens
-                        )
+                        Generated(record.index, record.token_id, *logprobs, record.cached_tokens, nodes)
                     )
                     return record.finish
         return ""
