@@ -46,12 +46,15 @@ class Settings:
 
     # --- network ---
     listen_host: str = "0.0.0.0"  # noqa: S104 - every interface; non-members get nothing but the mesh handshake
+    """The address at which other agents connect. 0.0.0.0: every interface."""
     listen_port: int = 0
-    """Port for libp2p. 0: any free port, which discovery announces."""
+    """Port for other agents. 0: any free port, which discovery announces."""
     api_host: str = "127.0.0.1"
     """The API's address. Any address except loopback requires an API key."""
     api_port: int = 52415
+    """Port of the API. 0: any free port."""
     api_key: str = ""
+    """The key that clients of the API must send."""
     api_without_key: bool = False
     """Allow an address other than loopback without a key. For trusted networks only."""
     allow_origins: tuple[str, ...] = ()
@@ -89,7 +92,9 @@ class Settings:
 
     # --- machine ---
     memory_limit_bytes: int = 0
-    """Memory for all runners together. 0: the available memory minus the reserve."""
+    """Memory for all models together. 0: the available memory minus the reserve."""
+    memory_limit_follows: bool = False
+    """The limit is only an upper bound: less is offered while less is available. `--memory 50%` sets it."""
     memory_reserve: float = 0.1
     """Share of usable memory that is never leased. Raising it wastes memory; lowering it risks swapping."""
     runner_overhead_bytes: int = RUNNER_OVERHEAD_BYTES
@@ -99,24 +104,25 @@ class Settings:
 
     # --- placement ---
     context_tokens: int = 4096
-    """Tokens per session for which a request that places its model reserves KV cache. Doubling it doubles the cache."""
+    """Tokens of KV cache that a model reserves at first for each concurrent session. The pool grows when a conversation needs
+    more."""
     concurrency: int = 4
-    """Number of sessions with a full context at once."""
+    """Number of sessions that a model runs at once."""
     activations: Literal["exact", "auto"] = "exact"
-    """For models that requests place. `auto`: the planner may have activations sent with less precision over slow links,
-    which can change tokens."""
+    """Precision of activations between nodes, for models that requests load. `auto`: less precision over slow links, which
+    can change tokens."""
     prefill_chunk_tokens: int = 512
-    """Longer chunks use the hardware better but delay the next token of other sessions more."""
+    """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
     instances_per_model: int = 4
     """Maximum number of instances of a model, each on other nodes, that are placed because requests queue. 1: never a second
     one."""
     keep_alive_seconds: float = 0.0
     """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
     pinned_models: tuple[ModelId, ...] = ()
-    """Models that no node may unload for lack of requests."""
+    """Models that are loaded at the start and never evicted."""
     lease_seconds: float = 7.0
-    """A lease that is not committed expires after this: two call timeouts (the leases of the other seats, and the commit)
-    and one second. Raising it reserves memory longer for a planner that does not respond any more."""
+    """Memory that a placement has leased but not committed is released after this. It covers two call timeouts (the other
+    leases, and the commit) and one second. Raising it reserves memory longer for a planner that does not respond any more."""
     call_timeout_seconds: float = 3.0
     """Time limit for a control call to a live node. Raising it delays the next candidate."""
     spare_runner: bool = True

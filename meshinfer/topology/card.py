@@ -123,6 +123,18 @@ class HeldPart:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelVersion:
+    """The newest version of a model of which the node stores all files or some."""
+
+    model_id: WireModelId
+    digest: ShortText
+    """The first 16 digits of the model's digest."""
+    files: ShortText
+    """A digest of all its files. Unlike the model's digest, it covers the tokenizer and the templates."""
+    pulled_at_ms: Annotated[int, between(0, 2**53)]
+
+
+@dataclass(frozen=True, slots=True)
 class TransferReport:
     """Files of a model that are on their way to the node."""
 
@@ -208,6 +220,10 @@ class NodeCard:
     """Disk space that the node has for layers, that of unused ones included. None: not known."""
     rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """Like `parts`, for layers of which the node stores only what some ranks of a tensor group need."""
+    awaited: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
+    """Busy models whose memory a request at this node waits for. No node starts new requests for them."""
+    versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
+    """Says which version of a model replaces which. Empty for models that an earlier release stored."""
 
     @property
     def arithmetic(self) -> Arithmetic:

@@ -6,7 +6,7 @@ deleted and posted again, and a changed placement has another id.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Annotated, Final, Literal
 
@@ -64,6 +64,8 @@ class Placement:
     """The draft model, which the node of the first stage runs as well. Empty: none."""
     activations: ActivationEncoding = "exact"
     """How they are encoded between stages. Sums within a tensor group and sampled tokens are always exact."""
+    is_fixed: bool = field(default=False, compare=False)
+    """A user chose its nodes, layers, strategy or objective, so it is not moved for speed. Not part of the id."""
 
     @cached_property
     def placement_id(self) -> PlacementId:

@@ -6,7 +6,7 @@ so that a newer peer can fall back to an older version.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
@@ -309,6 +309,10 @@ class ModelInfo:
 
     card: ModelCard
     files: Annotated[tuple[ModelFile, ...], sized(1, 1024)]
+    pulled_at_ms: Annotated[int, between(0, 2**53)] = field(default=0, compare=False)
+    """When a pull last found these files at their source, in Unix time. Of two versions, the mesh uses the later one."""
+    repository: Annotated[str, sized(0, 200)] = field(default="", compare=False)
+    """The hub repository that the model was pulled from, so that a node that copied it can look for a newer revision."""
 
 
 KEEP_LOADED = "keep-loaded/1"

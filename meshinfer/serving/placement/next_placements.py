@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -18,7 +19,7 @@ from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.disk_space import plan_within_disks
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.planner import plan, seat_memory, validate_placement
 from meshinfer.planning.repair import broken_hops, repairs, uses_any
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.workload import Constraints, Workload
@@ -121,8 +122,14 @@ class NextPlacements:
     async def repairs(
         self, placement: Placement, lost: Sequence[int], among: Topology, card: ModelCard
     ) -> Sequence[Plan]:
-        """See `planning.repair.repairs`."""
+        """See `planning.repair.repairs`. A seat that stays keeps its memory, even if its node offers less by now."""
         chunk = self._this_node.settings.prefill_chunk_tokens
+        cards = dict(among.by_id)
+        for index, seat in enumerate(placement.seats):
+            if index not in lost and (node := cards.get(seat.node_id)):
+                held = node.memory_promised_bytes + seat_memory(card, placement, index, node, chunk).need_bytes
+                cards[seat.node_id] = replace(node, memory_usable_bytes=max(node.memory_usable_bytes, held))
+        among = Topology.of(cards.values(), among.links)
         return await self._this_node.in_thread(
             partial(repairs, placement, lost, among, card, prefill_chunk_tokens=chunk)
         )

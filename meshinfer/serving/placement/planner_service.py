@@ -218,6 +218,22 @@ class PlannerService:
         epoch = instance.epoch + 1
         return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
 
+    async def move(self, instance: Instance, plans: Sequence[Plan]) -> Placed:
+        """Place the next epoch of a working instance as the first of `plans` that its nodes accept.
+
+        Raises:
+            NoRoom: none is accepted, or the instance has changed meanwhile. Refused: it was deleted or broke.
+        """
+
+        async def candidates(silent: frozenset[NodeId]) -> Candidates:
+            await trio.lowlevel.checkpoint()
+            present = {(each.instance_id, each.epoch) for each in self._not_deleted(instance.placement.model_id)}
+            is_same = (instance.instance_id, instance.epoch) in present
+            return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
+
+        epoch = instance.epoch + 1
+        return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
+
     async def delete(self, instance: Instance) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
         """Free an instance on every node. Returns the bytes that each node freed, and its nodes that did not confirm.
 

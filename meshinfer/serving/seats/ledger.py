@@ -162,7 +162,7 @@ class SeatLedger:
         key, need_bytes = new.key, new.promised_bytes
         replaced = [s for s in self._seats.values() if s.key.instance_id == key.instance_id and s.key.epoch < key.epoch]
         free = self._usable_bytes - self.promised_bytes + sum(seat.promised_bytes for seat in replaced)
-        if need_bytes > free:
+        if need_bytes > free and not self._is_in_memory(new):
             free = max(0, free)  # negative if `limit_promises` has lowered the limit below what is promised
             raise NoRoom(
                 f"its layers need {format_bytes(need_bytes)} and {format_bytes(free)} are free here "
@@ -173,6 +173,14 @@ class SeatLedger:
         new.lapses_at = new.last_progress_at + self._lease_seconds
         self._seats[key] = new
         return self._lease_seconds
+
+    def _is_in_memory(self, new: HeldSeat) -> bool:
+        """Whether a runner holds all that `new` needs. It then keeps it, however little memory is available now."""
+        seats = self._seats.values()
+        if any(seat.state == "leased" and seat.key.instance_id != new.key.instance_id for seat in seats):
+            return False  # that lease may count on this memory
+        held = (seat for seat in seats if seat.key.epoch < new.key.epoch and seat.holds_what(new.key, new.placement))
+        return any(new.promised_bytes <= seat.promised_bytes + seat.warm_bytes for seat in held)
 
     def commit(self, ref: SeatRef, now: float) -> list[SeatEffect]:
         """Start loading the seats that were leased under `ref`.
