@@ -11,12 +11,14 @@ responses that are not streamed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 from starlette.types import Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
 from meshinfer.api.disconnecting import cancel_when_client_leaves
-from meshinfer.api.errors import drop_tracebacks, headers_of, status_of
+from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, status_of
 from meshinfer.api.generation import Generation
 from meshinfer.api.in_flight import InFlight
 from meshinfer.base.errors import MeshinferError, QueueFull
@@ -32,8 +34,17 @@ class GenerationResponse:
     """The ASGI response for a generation."""
 
     def __init__(
-        self, request_id: str, generation: Generation, dialect: Dialect, in_flight: InFlight, settings: Settings
+        self,
+        request_id: str,
+        generation: Generation,
+        dialect: Dialect,
+        in_flight: InFlight,
+        settings: Settings,
+        *,
+        streams_context_error: bool = False,
     ) -> None:
+        """`streams_context_error`: a stream reports a prompt that is too long as an event, not with a status."""
+        self._streams_context_error = streams_context_error
         self._request_id = request_id
         self._generation = generation
         self._dialect = dialect
@@ -42,7 +53,7 @@ class GenerationResponse:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         del scope  # ASGI passes it
-        out = _Out(send, self._dialect)
+        out = _Out(send, self._dialect, self._headers)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
@@ -58,6 +69,10 @@ class GenerationResponse:
         ):  # a bug; the server says 500 and logs it, unless the stream has begun, which must not just end
             await out.fail(MeshinferError("this node made a mistake", do="look into its log")) if out.begun else None
             raise
+
+    def _headers(self) -> dict[str, str]:
+        dropped = self._generation.usage.dropped_messages
+        return {"x-meshinfer-dropped-messages": str(dropped)} if dropped else {}
 
     async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], answer: trio.CancelScope) -> None:
         """Run the generation. The last report is `complete` or a MeshinferError."""
@@ -87,6 +102,8 @@ class GenerationResponse:
                 # The client learns the reason for a pause when it starts: a repair, or loading after it.
                 await out.write(self._dialect.sign_of_life(waiting))
             elif isinstance(happening, MeshinferError):
+                if self._streams_context_error and isinstance(happening, ContextExceeded):
+                    await out.write(self._dialect.begin(self._generation.usage))
                 return await out.fail(happening)
             elif happening == "complete":
                 await out.write(self._dialect.complete(self._generation.usage))
@@ -152,8 +169,10 @@ async def _receive_before(
 class _Out:
     """Sends the parts of the HTTP response."""
 
-    def __init__(self, send: Send, dialect: Dialect) -> None:
+    def __init__(self, send: Send, dialect: Dialect, headers: Callable[[], dict[str, str]]) -> None:
+        """`headers` returns those that depend on the generation."""
         self._send = send
+        self._headers = headers
         self._dialect = dialect
         self.begun = False
         """The status of a stream was sent."""
@@ -190,5 +209,6 @@ class _Out:
             await self.whole(self._dialect.error_body(error), status_of(error), headers_of(error))
 
     async def _start(self, status: int, content_type: str, headers: dict[str, str]) -> None:
-        pairs = [(name.encode(), value.encode()) for name, value in {"content-type": content_type, **headers}.items()]
+        fields = {"content-type": content_type, **self._headers(), **headers}
+        pairs = [(name.encode(), value.encode()) for name, value in fields.items()]
         await self._send({"type": "http.response.start", "status": status, "headers": pairs})

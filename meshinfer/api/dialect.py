@@ -65,7 +65,7 @@ class GenerationInput:
     choices: int = 1
     """Number of independent answers to each prompt. Those to the first prompt come first."""
     max_new_tokens: int | None = None
-    """None: as many as fit into the reserved context. 0: only check the prompt."""
+    """None: as many as fit into the usable context. 0: only check the prompt."""
     stops: tuple[str, ...] = ()
     seed: int | None = None
     """None: a random seed."""
@@ -82,13 +82,15 @@ class GenerationInput:
     plain_prompt: str | None = None
     """The text to continue instead of `messages` if the model has no chat template. None: this is an error."""
     context_tokens: int | None = None
-    """Context to reserve if this request places the model and it is more than the agent's `--context`."""
+    """Context to reserve at least, and beyond which `truncates` drops turns, if it is more than the agent's `--context`."""
     keep_alive_seconds: float | None = None
     """After the answer, free the model's memory when it has been idle for this long. None: as its nodes say."""
     unload: bool = False
     """Free the model's memory at the end, on all nodes."""
     tools: Tools | None = None
     answer_format: AnswerFormat | None = None
+    truncates: bool = False
+    """Drop the oldest of `messages` if they do not fit (`truncation`). Otherwise that is an error."""
 
     @property
     def answers(self) -> int:
@@ -122,6 +124,8 @@ class Timing:
     """End of the wait for the model, if it had to be placed or loaded; otherwise `started_at`."""
     first_token_at: float = 0.0
     ended_at: float = 0.0
+    node_names: tuple[str, ...] = ()
+    """The names of `node_ids`."""
 
 
 AnswerEnd = FinishReason | Literal["tool_calls"]
@@ -150,6 +154,8 @@ class Usage:
     """Those of `completion_tokens` that are reasoning."""
     cached_tokens: int = 0
     """Those of `prompt_tokens` that were not computed again."""
+    dropped_messages: int = 0
+    """Number of old messages that were left out of the prompt."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ class UnsupportedParameter(BadParameter):
 
 
 class ContextExceeded(BadParameter):
-    """The prompt does not fit into the reserved context. Clients check for this code."""
+    """The prompt does not fit into the usable context. Clients check for this code."""
 
     code = "context_length_exceeded"
 
@@ -161,7 +161,15 @@ def openai_body(error: MeshinferError) -> dict[str, Any]:
     status = status_of(error)
     kind = _OPENAI_TYPES.get(status, "invalid_request_error" if status < 500 else "server_error")
     param = error.param if isinstance(error, BadParameter) else None
-    return {"error": {"message": str(error), "type": kind, "param": param, "code": error.code}}
+    message = str(error)
+    if isinstance(error, ContextExceeded) and error.prompt_tokens:
+        # OpenAI's words. LiteLLM and many agents look for them, and then compact the conversation.
+        tokens, most = error.prompt_tokens
+        message = (
+            f"This model's maximum context length is {most + 1} tokens. "
+            f"However, your {error.param} resulted in {tokens} tokens. Please {error.do or 'shorten it'}."
+        )
+    return {"error": {"message": message, "type": kind, "param": param, "code": error.code}}
 
 
 def anthropic_body(error: MeshinferError) -> dict[str, Any]:

@@ -40,6 +40,8 @@ class ChatCompletion(TypedDict):
     model: str
     choices: list[_ChatChoice]
     usage: _OpenAiUsage
+    nodes: NotRequired[list[str]]
+    dropped_messages: NotRequired[int]
 
 
 class _TextChoice(TypedDict):
@@ -90,6 +92,7 @@ class _OllamaAnswer(TypedDict):
     total_duration: NotRequired[int]
     prompt_eval_count: NotRequired[int]
     eval_count: NotRequired[int]
+    dropped_messages: NotRequired[int]
 
 
 class OllamaChat(_OllamaAnswer):

@@ -1,6 +1,6 @@
 """Runs one request from `GenerationInput` to the last token, independent of protocol and HTTP.
 
-`Generation.run` shows the steps: load the tokenizer, tokenise the prompt, check it against the reserved context, and
+`Generation.run` shows the steps: load the tokenizer, tokenise the prompt, check it against the usable context, and
 run one session per answer, a few at a time. It reports events to a channel without a buffer, so a client that reads
 slowly slows down only its own sessions. Errors are reported instead of raised, so that they can be encoded in the
 client's protocol.
@@ -8,6 +8,7 @@ client's protocol.
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ from meshinfer.api.errors import BadParameter, ContextExceeded, meshinfer_error_
 from meshinfer.api.metrics import Metrics
 from meshinfer.api.prompts import Prompt, tokenised_prompts
 from meshinfer.api.recent_requests import RequestProgress
+from meshinfer.api.truncation import prompt_budget
 from meshinfer.api.unloading import unload_idle
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
@@ -37,6 +39,9 @@ from meshinfer.wire.records import Sampling
 
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0
+
+PREPARE_SECONDS = 600.0
+"""Time limit for everything before the sessions. A tokenizer of 34 MB takes five minutes over a link of 1 Mbit/s."""
 
 MAX_SESSIONS_OF_REQUEST = 8
 """Number of answers of one request that are generated at the same time; the others follow. With more, other requests
@@ -90,20 +95,23 @@ class Generation:
         self._prompt_tokens = 0
         self._completion_tokens = 0
         self._cached_tokens = 0
+        self._dropped_messages = 0
         self._answers: list[TextAnswer] = []
 
     @property
     def usage(self) -> Usage:
         """Number of tokens so far."""
         reasoning_tokens = sum(answer.reasoning_tokens for answer in self._answers)
-        return Usage(self._prompt_tokens, self._completion_tokens, reasoning_tokens, self._cached_tokens)
+        return Usage(
+            self._prompt_tokens, self._completion_tokens, reasoning_tokens, self._cached_tokens, self._dropped_messages
+        )
 
     async def run(self, report: trio.MemorySendChannel[GenerationEvent]) -> GenerationEvent:
         """Run all sessions to their end, and return the last event: `complete` or a MeshinferError."""
         deadline = self._settings.request_deadline_seconds
         try:
-            with trio.fail_after(deadline + DEADLINE_GRACE_SECONDS):
-                prepared = await self._prepare()
+            with trio.fail_after(deadline + DEADLINE_GRACE_SECONDS if deadline else math.inf):
+                prepared = await self._prepare_in_time()
                 self.model = prepared.model
                 free = trio.Semaphore(self.concurrent_sessions)
                 async with trio.open_nursery() as nursery:
@@ -125,38 +133,46 @@ class Generation:
             return ours
         return "complete"
 
+    async def _prepare_in_time(self) -> PreparedSessions:
+        with trio.move_on_after(PREPARE_SECONDS):
+            return await self._prepare()
+        raise DeadlineExceeded(f"the prompt was not tokenised within {PREPARE_SECONDS:.0f} s", do="try again")
+
     async def _prepare(self) -> PreparedSessions:
         ask = self.ask
         card = await self._backend.model_card(ask.model_id)
         model = await self._library.get(await self._backend.text_directory(ask.model_id))
         seed = self._random_bits(63) if ask.seed is None else ask.seed
-        largest = reserved_context(self._backend.instances(), card, self._settings, card.max_context_tokens or 2**31)
+        usable = await self._backend.usable_context(ask.model_id)
+        # Without `num_ctx`, the context follows the conversation.
+        window = self._settings.context_tokens if ask.context_tokens else usable
+        budget = prompt_budget(usable, window, ask.max_new_tokens) if ask.truncates else None
 
-        most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else largest - 1
-        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens)
+        most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
+        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget)
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all tokens.
         try:
             prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
             self._prompt_tokens = sum(len(prompt.token_ids) for prompt in prompts)
         except PromptTooLong as error:
             if not ask.only_counted:
-                raise _too_long(ask, error.tokens, largest, card, about=True) from None
+                raise _too_long(ask, error.tokens, usable, card, about=True) from None
             prompts, self._prompt_tokens = (Prompt((0,)),), error.tokens
         self._metrics.prompt_tokens(self._prompt_tokens)
         self.progress.prompt_tokens = self._prompt_tokens
         longest = max(len(prompt.token_ids) for prompt in prompts)
+        if longest >= usable and not ask.only_counted:
+            raise _too_long(ask, longest, usable, card)
         exact_output = ask.max_new_tokens if ask.exact_prompt and ask.max_new_tokens else 0
-        least = longest + max(0, exact_output - 1)  # `reserved_context` adds room for one token of the answer
-        reserved = reserved_context(self._backend.instances(), card, self._settings, least)
-        if longest >= reserved and not ask.only_counted:
-            raise _too_long(ask, longest, reserved, card)
-        if exact_output and exact_output > reserved - longest:
+        if exact_output and longest + exact_output > usable:
             raise ContextExceeded(
                 "output_tokens",
-                f"prompt and answer take {least + 1} tokens and the context reserved for {ask.model_id} is {reserved}",
-                expected=f"at most {reserved} tokens in total",
-                do=f"request fewer tokens{_more_context(card, least + 1)}",
+                f"prompt and answer take {longest + exact_output} tokens, and the context of {ask.model_id} is {usable}",
+                expected=f"at most {usable} tokens in total",
+                do=f"request fewer tokens{_more_context(card, longest + exact_output - 1)}",
             )
+        self._dropped_messages = prompts[0].dropped_messages
+        workload = Workload(context_tokens=usual_context(card, self._settings), concurrency=self._settings.concurrency)
         for token_id, _ in ask.sampling.get("logit_bias", ()):
             if token_id >= card.vocab_size:
                 raise BadParameter(
@@ -164,7 +180,7 @@ class Generation:
                 )
 
         def request(prompt: Prompt, answer: int) -> GenerateRequest:
-            available = reserved - len(prompt.token_ids)
+            available = usable - len(prompt.token_ids)
             # With a given seed, a prompt in a list is answered as it would be alone.
             answer_seed = seed_for(seed, answer if ask.seed is None else answer % ask.choices)
             return GenerateRequest(
@@ -175,8 +191,7 @@ class Generation:
                 stop_token_ids=() if exact_output else model.stop_token_ids,
                 sampling=Sampling(seed=answer_seed, **{**model.usual_sampling, **ask.sampling}),
                 grammar=prompt.grammar,
-                workload=Workload(context_tokens=reserved, concurrency=self._settings.concurrency),
-                least_context_tokens=min(reserved, usual_context(card, self._settings)),
+                workload=workload,
                 is_open_ended=not exact_output and (not ask.max_new_tokens or ask.max_new_tokens >= available),
                 deadline_seconds=self._settings.request_deadline_seconds,
                 shares_caches=ask.exact_prompt is None,
@@ -264,8 +279,12 @@ class Generation:
             # After the session has ended, so that its memory is free before the client sends its next request.
             ended_at = trio.current_time()
             times = loaded_at, first_token_at or ended_at, ended_at
-            timing = Timing(started_at, tuple(token_times), node_ids, *times)
+            timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids))
             await report.send(Ended(index, reason, answer.stop, timing))
+
+    def _names_of(self, node_ids: tuple[NodeId, ...]) -> tuple[str, ...]:
+        cards = self._backend.topology().by_id
+        return tuple(cards[node_id].name if node_id in cards else node_id for node_id in node_ids)
 
 
 def _end_of(answer: TextAnswer, last: Generated | Finished) -> AnswerEnd:
@@ -275,22 +294,20 @@ def _end_of(answer: TextAnswer, last: Generated | Finished) -> AnswerEnd:
 
 
 def _too_long(
-    ask: GenerationInput, tokens: int, reserved: int, card: ModelCard, *, about: bool = False
+    ask: GenerationInput, tokens: int, usable: int, card: ModelCard, *, about: bool = False
 ) -> ContextExceeded:
     return ContextExceeded(
         "prompt" if ask.prompts else "messages",
-        f"the prompt has {'about ' if about else ''}{tokens} tokens and the context reserved for {card.model_id} "
-        f"is {reserved}",
-        expected=f"at most {reserved - 1} tokens, so that there is space for an answer",
+        f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}",
         do=f"shorten it{_more_context(card, tokens)}",
-        prompt_tokens=(tokens, reserved - 1),
+        prompt_tokens=(tokens, usable - 1),
     )
 
 
 def _more_context(card: ModelCard, tokens: int) -> str:
-    """How to reserve more than `tokens`, as the end of an advice. Empty if the model cannot have that many."""
+    """How to get a context of more than `tokens`, as the end of a remedy. Empty if the model cannot have that many."""
     longest = card.max_context_tokens
-    return f", or run `meshinfer load {card.model_id} --context N` with N up to {longest}" if longest > tokens else ""
+    return f", or free memory or add a laptop: the model allows {longest} tokens" if longest > tokens else ""
 
 
 def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings: Settings, prompt_tokens: int) -> int:
@@ -308,7 +325,7 @@ def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings:
 
 
 def usual_context(card: ModelCard, settings: Settings) -> int:
-    """The context that a request reserves for a model that is not placed yet."""
+    """The context that is reserved at first. It grows with the conversation."""
     return min(settings.context_tokens, card.max_context_tokens or settings.context_tokens)
 
 

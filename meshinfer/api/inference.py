@@ -99,7 +99,11 @@ class InferenceApi:
             generation.progress.client = client_name(program)
             address = request.client.host if request.client else ""
             generation.client = digest_hex(address.encode(), program.encode(), length_bytes=8)
-            return GenerationResponse(request_id, generation, dialect, self._in_flight, self._settings)
+            # Codex recognises a full context only in `response.failed`; other clients expect the status.
+            is_codex = path == "/v1/responses" and "codex" in f"{program} {request.headers.get('originator')}".lower()
+            return GenerationResponse(
+                request_id, generation, dialect, self._in_flight, self._settings, streams_context_error=is_codex
+            )
 
         return respond
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TypeVar
 
+import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
@@ -15,8 +17,34 @@ from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.control_schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.description import described
 from meshinfer.api.json_response import json_made_in_thread
-from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, not_in_mesh, parse_model_name
+
+_Fact = TypeVar("_Fact")
+
+CARD_SECONDS = 2.0
+"""How long a list waits for the cards of models on other nodes."""
+
+# As OpenRouter, vLLM and Anthropic call it.
+_CONTEXT_FIELDS = ("context_length", "max_model_len", "max_input_tokens")
+
+
+async def facts_in_time(
+    get: Callable[[ModelId], Awaitable[_Fact]], model_ids: Iterable[ModelId]
+) -> dict[ModelId, _Fact]:
+    """What `get` returns for each model. Broken and unreachable models are left out: a list is useful without them."""
+    found: dict[ModelId, _Fact] = {}
+
+    async def get_one(model_id: ModelId) -> None:
+        with suppress(MeshinferError):
+            found[model_id] = await get(model_id)
+
+    with trio.move_on_after(CARD_SECONDS):
+        async with trio.open_nursery() as nursery:
+            for model_id in model_ids:
+                nursery.start_soon(get_one, model_id)
+    return found
 
 
 class ModelsApi:
@@ -39,7 +67,8 @@ class ModelsApi:
         """The models of the mesh, for clients of OpenAI and Anthropic."""
         del request
         held = self._backend.models()
-        return await json_made_in_thread(lambda: self._page(held))
+        contexts = await self._contexts(held)
+        return await json_made_in_thread(lambda: self._page(held, contexts))
 
     @described(answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
@@ -51,7 +80,7 @@ class ModelsApi:
         held = self._backend.models()
         for entry in held:
             if entry.model_id == model_id:
-                return JSONResponse(self._public(entry))
+                return JSONResponse(self._public(entry, await self._contexts([entry])))
         raise not_in_mesh(model_id, (entry.model_id for entry in held))
 
     @described(answer=CatalogueAnswer)
@@ -59,6 +88,7 @@ class ModelsApi:
         """The models of the mesh, those on their way to a node, and those that can be pulled by a short name."""
         del request
         held = self._backend.models()
+        contexts = await self._contexts(held)
         transfers = [
             {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
             for card in self._backend.topology().nodes
@@ -66,20 +96,23 @@ class ModelsApi:
         ]
         return await json_made_in_thread(
             lambda: {
-                "models": [entry_to_json(entry) for entry in held],
+                "models": [{**entry_to_json(entry), "context_length": contexts.get(entry.model_id)} for entry in held],
                 "transfers": transfers,
                 "known": [asdict(model) for model in KNOWN],
                 # The page is for clients with a base URL that lacks the `/v1`.
-                **self._page(held),
+                **self._page(held, contexts),
             }
         )
 
-    def _page(self, held: Sequence[ModelEntry]) -> dict[str, Any]:
+    async def _contexts(self, held: Sequence[ModelEntry]) -> dict[ModelId, int]:
+        return await facts_in_time(self._backend.usable_context, (entry.model_id for entry in held))
+
+    def _page(self, held: Sequence[ModelEntry], contexts: Mapping[ModelId, int]) -> dict[str, Any]:
         ids = [entry.model_id for entry in held]
         ends = {"first_id": ids[0], "last_id": ids[-1]} if ids else {"first_id": None, "last_id": None}
-        return {"object": "list", "data": [self._public(entry) for entry in held], "has_more": False, **ends}
+        return {"object": "list", "data": [self._public(entry, contexts) for entry in held], "has_more": False, **ends}
 
-    def _public(self, entry: ModelEntry) -> dict[str, Any]:
+    def _public(self, entry: ModelEntry, contexts: Mapping[ModelId, int]) -> dict[str, Any]:
         # Clients keep or ignore unknown fields, so the fields of both protocols can stand side by side.
         about = {key: value for key, value in entry_to_json(entry).items() if key != "model_id"}
         return {
@@ -91,6 +124,7 @@ class ModelsApi:
             "display_name": entry.model_id,
             "created_at": datetime.fromtimestamp(self._started, UTC).isoformat(),
             "lifecycle": "active",
+            **(dict.fromkeys(_CONTEXT_FIELDS, contexts[entry.model_id]) if entry.model_id in contexts else {}),
             "meshinfer": about,
         }
 

@@ -19,15 +19,16 @@ from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.description import JSON, LINES, described
 from meshinfer.api.errors import BadParameter, ollama_body
-from meshinfer.api.generation import reserved_context
 from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.model_names import mesh_name
+from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 - a public name of this module
+from meshinfer.api.models import facts_in_time
 from meshinfer.api.ollama_details import capabilities, details, model_info
 from meshinfer.api.ollama_response import timestamp
 from meshinfer.api.pulling import delete_model, follow_pull, model_to_pull
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.validation import what_is
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
@@ -41,8 +42,6 @@ from meshinfer.serving.text.template_files import template_sources
 VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients refuse servers with a lower one than they know; VS Code wants 0.6.4."""
 
-CARD_SECONDS = 2.0
-"""How long a list waits for the cards of models on other nodes."""
 _FOREVER_SECONDS = 100 * 365 * 86400
 """Models stay loaded until somebody unloads them."""
 _MAX_BODY_BYTES = 1024 * 1024
@@ -88,7 +87,7 @@ class OllamaModelsApi:
         cards = await self._cards({entry.model_id for entry in held})
         modified = {"modified_at": timestamp(self._started)}
         return await json_made_in_thread(
-            lambda: {"models": [{**_about(entry, cards.get(entry.model_id)), **modified} for entry in held]}
+            lambda: {"models": [{**_about(entry, *cards.get(entry.model_id, (None, 0))), **modified} for entry in held]}
         )
 
     async def _loaded(self, request: Request) -> Response:
@@ -102,13 +101,14 @@ class OllamaModelsApi:
         models: list[dict[str, Any]] = []
         for instance in ready:
             placement = instance.placement
+            card, context = cards.get(placement.model_id, (None, 0))
             models.append(
                 {
-                    **_about(held[placement.model_id], cards.get(placement.model_id)),
+                    **_about(held[placement.model_id], card, context),
                     "size": _resident_bytes(instance),
                     "size_vram": _resident_bytes(instance, accelerated),
                     "expires_at": timestamp(self._started + _FOREVER_SECONDS),
-                    "context_length": placement.context_tokens,
+                    "context_length": context or placement.context_tokens,
                 }
             )
         return JSONResponse({"models": models})
@@ -123,7 +123,7 @@ class OllamaModelsApi:
             raise not_in_mesh(model_id, held)
         card = await self._backend.model_card(model_id)
         template, tools = await trio.to_thread.run_sync(_templates, await self._backend.text_directory(model_id))
-        context = reserved_context(self._backend.instances(), card, self._settings, 0)
+        context = await self._backend.usable_context(model_id)
         return JSONResponse(
             {
                 "modelfile": f"FROM {model_id}\n",
@@ -161,21 +161,13 @@ class OllamaModelsApi:
             do="use another server for embeddings; most programs have a setting of their own for it",
         )
 
-    async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, ModelCard]:
-        """The cards that are here in time."""
-        found: dict[ModelId, ModelCard] = {}
+    async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
+        """The cards that are here in time, each with the usable context."""
 
-        async def get(model_id: ModelId) -> None:
-            try:
-                found[model_id] = await self._backend.model_card(model_id)
-            except MeshinferError:  # the list is useful without it
-                return
+        async def get(model_id: ModelId) -> tuple[ModelCard, int]:
+            return await self._backend.model_card(model_id), await self._backend.usable_context(model_id)
 
-        with trio.move_on_after(CARD_SECONDS):
-            async with trio.open_nursery() as nursery:
-                for model_id in model_ids:
-                    nursery.start_soon(get, model_id)
-        return found
+        return await facts_in_time(get, model_ids)
 
 
 def _name_in(body: dict[str, Any]) -> str:
@@ -185,14 +177,14 @@ def _name_in(body: dict[str, Any]) -> str:
     return name
 
 
-def _about(entry: ModelEntry, card: ModelCard | None) -> dict[str, Any]:
+def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> dict[str, Any]:
     name = f"{entry.model_id}{LATEST}"  # clients look for names with a tag
     return {
         "name": name,
         "model": name,
         "size": entry.file_bytes,
         "digest": entry.digest,
-        "details": details(card),
+        "details": details(card) | ({"context_length": context_tokens} if context_tokens else {}),
     }
 
 

@@ -20,6 +20,7 @@ from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai_tools import MAX_TOOLS, ToolDefinition, tools_of
+from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
     Int,
@@ -37,7 +38,6 @@ from meshinfer.api.request_fields import (
 )
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter, shown
-from meshinfer.base.long_text import join_in_steps
 
 _Model = TypeVar("_Model", bound=Tolerant)
 
@@ -111,6 +111,8 @@ class OllamaBody(Tolerant):
     """Seconds, or a duration as in Go, such as `1h30m`. Negative: always."""
     logprobs: bool = False
     top_logprobs: Annotated[Int, Field(ge=0, le=20)] = 0
+    truncate: bool = True
+    """Drop the oldest turns of a conversation that does not fit. False: refuse it."""
 
 
 class ChatBody(OllamaBody):
@@ -190,9 +192,7 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     if system:
         earlier = [message for message in earlier if message["role"] != "system"]
     messages = (*system, *earlier, {"role": "user", "content": parsed.prompt})
-    # Models without a chat template continue the text.
-    texts = [str(message["content"]) for message in messages if message["role"] != "system"]
-    plain = join_in_steps([parsed.system, "\n\n", *texts] if parsed.system else texts)
+    plain = plain_text(messages)
     return OllamaRequest(parsed, "answer", replace(common, messages=messages, plain_prompt=plain), messages)
 
 
@@ -276,6 +276,7 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
         tools=tools,
         answer_format=_answer_format(body.format),
         keep_alive_seconds=_keep_alive_seconds(body.keep_alive),
+        truncates=body.truncate,
     )
 
 

@@ -37,6 +37,7 @@ from meshinfer.api.ollama_request import (
 from meshinfer.api.openai_tools import call_json
 from meshinfer.api.sse import to_json
 from meshinfer.api.token_logprobs import token_logprob
+from meshinfer.api.truncation import without_oldest
 from meshinfer.base.errors import MeshinferError
 from meshinfer.serving.requests import Waiting
 from meshinfer.serving.text.answer import TextDelta, ToolCall
@@ -158,6 +159,10 @@ class OllamaDialect:
             "eval_count": usage.completion_tokens,
             "eval_duration": _nanoseconds(timing.first_token_at, timing.ended_at),
         }
+        if usage.dropped_messages:
+            end["dropped_messages"] = usage.dropped_messages
+            if self._request.conversation is not None:  # or `context` would grow without end
+                self._context = ContextWriter(without_oldest(self._request.conversation, usage.dropped_messages))
         if self._context is not None:
             end["context"] = self._context.with_answer("".join(self._texts))
         return end

@@ -22,6 +22,7 @@ from meshinfer.api.dialect import (
     GenerationInput,
     RequestFacts,
     TextPiece,
+    Timing,
     Tools,
     Usage,
 )
@@ -131,6 +132,8 @@ class ChatBody(OpenAiBody):
     enable_thinking: bool | None = None
     chat_template_kwargs: Annotated[dict[str, Any], Field(max_length=64)] | None = None
     """Variables for the chat template. They replace those that follow from `enable_thinking` and `reasoning_effort`."""
+    truncation: Literal["auto", "disabled"] = "disabled"
+    """`auto` drops the oldest turns of a conversation that does not fit. The response has `dropped_messages`."""
 
     @property
     def uses_old_functions(self) -> bool:
@@ -199,6 +202,7 @@ def to_ask(body: ChatBody) -> GenerationInput:
         template_arguments=_template_arguments(body),
         max_new_tokens=_max_new_tokens(body),
         tools=_tools(body),
+        truncates=body.truncation == "auto",
     )
 
 
@@ -222,8 +226,13 @@ class ChatDialect(OpenAiDialect):
         """Number of calls that were sent, by choice."""
         self._choices = body.n
         self._has_begun = False
+        self._truncates = body.truncation == "auto"
 
     # --- streamed -------------------------------------------------------------------------------
+
+    def begin(self, usage: Usage) -> bytes:
+        self._once = self._dropped(usage)
+        return b""
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         logprobs = self._logprobs(piece.delta, model)
@@ -246,7 +255,9 @@ class ChatDialect(OpenAiDialect):
         return {"tool_calls": [{"index": number, **call_json(call, self._head["id"], index, number)}]}
 
     def ended(self, ended: Ended) -> bytes:
-        return self._roles() + self._chunk(ended.index, {}, reason=self._reason(ended.reason))
+        roles = self._roles()
+        self._head |= _nodes(ended.timing)  # from here on, so that the last chunk has them with and without usage
+        return roles + self._chunk(ended.index, {}, reason=self._reason(ended.reason))
 
     # --- whole ----------------------------------------------------------------------------------
 
@@ -273,9 +284,13 @@ class ChatDialect(OpenAiDialect):
             logprobs = self._logprobs(choice.delta, model, empty=True)
             reason = self._reason(choice.reason)
             out.append({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason})
-        return to_json({**self._head, "object": "chat.completion", "choices": out, "usage": usage_json(usage)})
+        ours = {**self._dropped(usage), **_nodes(choices[0].timing)}
+        return to_json({**self._head, "object": "chat.completion", "choices": out, "usage": usage_json(usage), **ours})
 
     # --- parts ----------------------------------------------------------------------------------
+
+    def _dropped(self, usage: Usage) -> dict[str, Any]:
+        return {"dropped_messages": usage.dropped_messages} if self._truncates else {}
 
     def _reason(self, reason: AnswerEnd) -> str:
         return "function_call" if reason == "tool_calls" and self._has_old_calls else reason
@@ -310,6 +325,10 @@ class ChatDialect(OpenAiDialect):
             return None
         # Encoded one by one, because encoding all at once would stop other threads for as long as it takes.
         return {"content": [Raw(to_json(token_logprob(token, model))) for token in delta.tokens], "refusal": None}
+
+
+def _nodes(timing: Timing) -> dict[str, Any]:
+    return {"nodes": timing.node_names} if timing.node_names else {}
 
 
 def _max_new_tokens(body: ChatBody) -> int | None:

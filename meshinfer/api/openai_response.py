@@ -25,6 +25,8 @@ class OpenAiDialect:
         self._usage_wanted = body.wants_usage_in_stream
         self._heartbeat_as_delta = heartbeat_as_delta
         self._head: dict[str, Any] = {"id": completion_id, "created": created, "model": body.model}
+        self._once: dict[str, Any] = {}
+        """Further fields of the next chunk."""
 
     def begin(self, usage: Usage) -> bytes:
         del usage
@@ -55,7 +57,8 @@ class OpenAiDialect:
         return self._event({"choices": [choice], **({"usage": None} if self._usage_wanted else {})})
 
     def _event(self, rest: dict[str, Any]) -> bytes:
-        return data_event({**self._head, "object": self.chunk_object, **rest})
+        once, self._once = self._once, {}
+        return data_event({**self._head, "object": self.chunk_object, **rest, **once})
 
 
 def usage_json(usage: Usage) -> dict[str, Any]:

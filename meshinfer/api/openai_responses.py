@@ -93,6 +93,8 @@ class ResponsesBody(Tolerant):
     reasoning: _Reasoning = _Reasoning()
     store: bool = True
     stream: bool = False
+    truncation: Literal["auto", "disabled"] = "disabled"
+    """`auto` drops the oldest items of a conversation that does not fit."""
     metadata: dict[str, Any] | None = None
 
     @property
@@ -153,6 +155,7 @@ class ResponsesApi:
             sampling=parsed.sampling,
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
             answer_format=answer_format_of(parsed.text.format, "text.format"),
+            truncates=parsed.truncation == "auto",
         )
         size_bytes = len(to_json_in_steps(new)) + (previous.size_bytes if previous else 0)
 
@@ -214,6 +217,6 @@ def _head(body: ResponsesBody, facts: RequestFacts) -> dict[str, Any]:
         "store": body.store,
         "temperature": body.temperature,
         "top_p": body.top_p,
-        "truncation": "disabled",
+        "truncation": body.truncation,
         "usage": None,
     }

@@ -8,6 +8,8 @@ from meshinfer.api.answer_grammars import grammar_for
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.exact_prompt import exact_prompt_ids
+from meshinfer.api.truncation import Messages, fit_conversation
+from meshinfer.base.long_text import join_in_steps
 from meshinfer.serving.text.side import TextSide
 
 
@@ -20,12 +22,20 @@ class Prompt:
     """The text with which its answers begin."""
     grammar: str = ""
     """What its answers have to match (`answer_grammars`). Empty: anything."""
+    dropped_messages: int = 0
 
 
 def tokenised_prompts(
-    ask: GenerationInput, model: TextSide, vocab_size: int, seed: int, most_tokens: int
+    ask: GenerationInput,
+    model: TextSide,
+    vocab_size: int,
+    seed: int,
+    most_tokens: int,
+    budget_tokens: int | None = None,
 ) -> tuple[Prompt, ...]:
     """The prompts of `ask`, at least one, with their grammars. Call this in a thread, because long ones take seconds.
+
+    With `budget_tokens`, a longer conversation loses its oldest turns.
 
     Raises:
         BadInput: `ask` is a conversation, and the model has no chat template or its template rejects it; or the format of
@@ -38,17 +48,32 @@ def tokenised_prompts(
     if ask.prompts:
         prompts = [_to_continue(prompt, ask.echo, model, vocab_size, most_tokens) for prompt in ask.prompts]
         return tuple(_with_grammar(prompt, ask, model, is_chat=False) for prompt in prompts)
-    if ask.plain_prompt is not None and not model.has_chat_template:
-        prompt = _to_continue(ask.plain_prompt, False, model, vocab_size, most_tokens)
-        return (_with_grammar(prompt, ask, model, is_chat=False),)
-    rendered = model.render_chat(
-        ask.messages,
-        tools=ask.tools.definitions if ask.tools else None,
-        template_arguments=ask.template_arguments,
-        most_tokens=most_tokens,
-        continue_last=ask.continues_last,
-    )
-    return (_with_grammar(Prompt(rendered), ask, model, is_chat=True),)
+    is_chat = ask.plain_prompt is None or model.has_chat_template
+
+    def render(messages: Messages) -> tuple[int, ...]:
+        if not is_chat:
+            is_whole = len(messages) == len(ask.messages)
+            text = (ask.plain_prompt or "") if is_whole else plain_text(messages)
+            return _to_continue(text, False, model, vocab_size, most_tokens).token_ids
+        return model.render_chat(
+            messages,
+            tools=ask.tools.definitions if ask.tools else None,
+            template_arguments=ask.template_arguments,
+            most_tokens=most_tokens,
+            continue_last=ask.continues_last,
+        )
+
+    if budget_tokens is None:
+        token_ids, dropped = render(ask.messages), 0
+    else:
+        token_ids, dropped = fit_conversation(ask.messages, render, budget_tokens)
+    return (_with_grammar(Prompt(token_ids, dropped_messages=dropped), ask, model, is_chat=is_chat),)
+
+
+def plain_text(messages: Messages) -> str:
+    """A conversation as one text, for a model without a chat template."""
+    system = [f"{message['content']}\n\n" for message in messages if message["role"] == "system"]
+    return join_in_steps([*system, *(str(message["content"]) for message in messages if message["role"] != "system")])
 
 
 def _with_grammar(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:

@@ -72,6 +72,9 @@ _SUMMARY = _Form(
     "summary_index",
 )
 
+# Clients wait before they retry after the first, and compact the conversation after the second.
+_FAILURE_CODES = {"queue_full": "rate_limit_exceeded", "context_length_exceeded": "context_length_exceeded"}
+
 Keep = Callable[[Mapping[str, Any]], None]
 
 
@@ -136,9 +139,9 @@ class ResponsesDialect:
         return self._event({"type": f"response.{response['status']}", "response": response})
 
     def failed(self, error: MeshinferError) -> bytes:
-        # Clients repeat the request after other codes too, but not at once after this one.
-        code = "rate_limit_exceeded" if error.code == "queue_full" else "server_error"
-        failed = {"status": "failed", "error": {"code": code, "message": str(error)}, "output": self._items}
+        code = _FAILURE_CODES.get(error.code, "server_error")
+        details = {"code": code, "message": openai_body(error)["error"]["message"]}
+        failed = {"status": "failed", "error": details, "output": self._items}
         return self._event({"type": "response.failed", "response": {**self._head, **failed}})
 
     def sign_of_life(self, waiting: Waiting | None) -> bytes:

@@ -10,6 +10,7 @@ Not modelled: memory that changes over time, changing links, longer prefill for 
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -82,6 +83,8 @@ class FakeBackend:
         """Why the backend is not ready; empty if it is."""
         self.missing: list[MemberEntry] = []
         """Nodes that are not alive."""
+        self.context_tokens: int | None = None
+        """The longest conversation that the mesh's memory holds; None: the model's limit."""
         self.warned: list[Warned] = []
         self.keep_alive: dict[ModelId, float] = {}
         """For how long clients want idle models to stay, in seconds."""
@@ -146,7 +149,8 @@ class FakeBackend:
         return await self.model_card(model_id)
 
     async def usable_context(self, model_id: ModelId) -> int:
-        return (await self.model_card(model_id)).max_context_tokens
+        card = await self.model_card(model_id)
+        return self.context_tokens or card.max_context_tokens
 
     async def text_directory(self, model_id: ModelId) -> Path:
         await self.model_card(model_id)
@@ -295,7 +299,7 @@ class FakeBackend:
         error: MeshinferError | None = GenerationFailed("the request was cancelled")
         with scope:
             try:
-                with trio.fail_after(request.deadline_seconds):
+                with trio.fail_after(request.deadline_seconds or math.inf):
                     await self._speak(request, script, events)
                 error = None
             except MeshinferError as failure:

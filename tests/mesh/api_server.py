@@ -72,6 +72,7 @@ async def running(directory: Path, *, backend: FakeBackend | None = None, **dial
     """A server that runs until the block ends."""
     backend = backend or FakeBackend(directory)
     settings = Settings(home=directory, **{"api_port": 0, "context_tokens": 512, **dials})
+    backend.context_tokens = backend.context_tokens or settings.context_tokens
     async with trio.open_nursery() as nursery:
         nursery.start_soon(backend.pulls.run)
         address = await nursery.start(partial(serve, make_app(backend, settings), listen(settings)))

@@ -197,7 +197,7 @@ async def test_state_agrees_with_the_single_routes(tmp_path: Path):
         assert (await server.http("GET", "/topology")).json() == state["topology"]
         assert set(state["topology"]["nodes"]) == set(NODE_IDS)
         assert state["instances"][0]["model_id"] == MODEL
-        assert (await server.http("GET", "/models")).json()["models"] == state["models"]
+        assert (await server.http("GET", "/models")).json()["models"] == [{**state["models"][0], "context_length": 512}]
         assert "hello" not in str(state)
 
 

@@ -157,7 +157,7 @@ async def test_the_model_suggests_the_sampling_that_a_request_leaves_open(tmp_pa
     assert asked == [(0.6, 0.9), (0, 0.9)]
 
 
-async def test_without_a_limit_the_reserved_context_is_the_limit(tmp_path: Path):
+async def test_without_a_limit_the_usable_context_is_the_limit(tmp_path: Path):
     async with running(tmp_path, context_tokens=30) as server:
         whole = await server.openai(_whole)
     assert whole.choices[0].finish_reason == "length"
@@ -212,7 +212,7 @@ async def test_refusals_raise_the_clients_own_exceptions(
 
 async def test_the_error_for_a_long_prompt_names_both_lengths(tmp_path: Path):
     async with running(tmp_path) as server:
-        with pytest.raises(openai.BadRequestError, match=r"620 tokens .* is 512"):
+        with pytest.raises(openai.BadRequestError, match=r"is 512 tokens. .* 620 tokens"):
             await server.openai(lambda client: _whole(client, messages=[{"role": "user", "content": "x" * 600}]))
 
 

@@ -71,7 +71,12 @@ def test_parameters_reach_the_engine():
 
 
 def test_fields_without_effect_and_nulls_are_ignored():
-    harmless = {"include": ["reasoning.encrypted_content"], "client_metadata": {}, "truncation": "auto", "user": "a"}
+    harmless = {
+        "include": ["reasoning.encrypted_content"],
+        "client_metadata": {},
+        "truncation": "disabled",
+        "user": "a",
+    }
     nulls = dict.fromkeys(("instructions", "tools", "reasoning", "text", "background", "store", "previous_response_id"))
     assert _adapt(**harmless, **nulls)[0] == _adapt()[0]
 
