@@ -116,6 +116,8 @@ class Prefilled:
     session_id: WireSessionId
     tokens: Position
     total: Position
+    waiting: bool = False
+    """The session is queued or preempted. The record then only shows that the instance makes progress."""
 
 
 @dataclass(frozen=True, slots=True)
