@@ -47,7 +47,6 @@ from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.serving.machine.other_programs import wait_for_calm
-from meshinfer.topology.placement import Placement
 from meshinfer.wire.runner_control import (
     AgentMessage,
     DialChannel,
@@ -270,10 +269,10 @@ def _work(
         after = load.placement
         if not after.draft:
             stepper.draft = None
-        if (_share(load), *_reserved_for(after)) != (share, *_reserved_for(before)):
+        if (_share(load), after.model_digest) != (share, before.model_digest):
             raise ProtocolError(
                 f"a rebinding of layers and rank {share} to {_share(load)}",
-                expected="the same layers, rank, model, context and concurrency",
+                expected="the same layers, rank and model",
             )
 
 
@@ -296,7 +295,7 @@ def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, agent: A
         log.warning("the draft model cannot be loaded: %s", error)
         return None
     longest = longest_context(read_json(directory / CONFIG)) or load.placement.context_tokens
-    draft = DraftModel(seat, min(longest, load.placement.context_tokens), loaded.vocab_size)
+    draft = DraftModel(seat, longest, loaded.vocab_size)
     if not draft.can_guess:
         log.warning("the draft model cannot drop wrong guesses from its caches, so it is not used")
         return None
@@ -309,11 +308,6 @@ def _share(load: LoadSeat) -> tuple[int, int, int, int]:
         raise ProtocolError(f"seat {load.seat_index} of {len(load.placement.seats)}", expected="one of the placement")
     seat = load.placement.seats[load.seat_index]
     return seat.start, seat.end, seat.rank, seat.ranks
-
-
-def _reserved_for(placement: Placement) -> tuple[str, int, int]:
-    """The properties of a placement for which layers were loaded and memory was reserved."""
-    return placement.model_digest, placement.context_tokens, placement.concurrency
 
 
 # --- short jobs -----------------------------------------------------------------------------------
