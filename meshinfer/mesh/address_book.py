@@ -18,6 +18,7 @@ from meshinfer.mesh.addresses import is_node_id, worth_dialling
 
 log = logging.getLogger(__name__)
 
+FILE_NAME = "address-book.json"
 MAX_NODES = 256
 ADDRESSES_PER_NODE = 8
 MAX_FILE_BYTES = 1024 * 1024

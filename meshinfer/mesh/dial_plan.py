@@ -100,6 +100,17 @@ class DialPlan:
     def nodes(self) -> frozenset[NodeId]:
         return frozenset(self._addresses)
 
+    def addresses(self, nodes: Collection[NodeId]) -> list[str]:
+        """The known addresses of `nodes`, those of the most recently learnt node first."""
+        return [address for node in reversed(self._addresses) if node in nodes for address in self._addresses[node]]
+
+    def unreached_seeds(self, connected: Collection[NodeId]) -> list[str]:
+        return [address for address, node in self._seeds.items() if node not in connected]
+
+    def forget_failures(self) -> None:
+        """Retry every address at once: the cause of the failures has ended."""
+        self._back_offs.clear()
+
     def failing(self, now: float) -> frozenset[NodeId]:
         """Nodes whose addresses have all been failing for `FAILING_AFTER_SECONDS`."""
         return frozenset(

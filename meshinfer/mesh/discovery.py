@@ -139,6 +139,8 @@ class Discovery:
     on_hint: Callable[[Hint], None]
     is_alone: Callable[[], bool] = lambda: False
     """Whether this node is connected to no other."""
+    is_explained: Callable[[], bool] = lambda: False
+    """Whether the user knows already that this machine refuses the local network."""
     _hints: deque[Hint] = field(default_factory=lambda: deque(maxlen=WAITING_HINTS))
     _other_meshes: set[str] = field(default_factory=set[str])
     _heard_itself: bool = False
@@ -171,7 +173,7 @@ class Discovery:
                         log.debug("discovery: repeating failed: %r", error)
                         schedule.failed()
                 await sleep_to_tick(RECHECK_SECONDS)
-                is_unheard = not problem and not self._heard_itself
+                is_unheard = not problem and not self._heard_itself and not self.is_explained()
                 if is_unheard and not is_advised and trio.current_time() - opened_at >= UNHEARD_SECONDS:
                     is_advised = True
                     reason = await trio.to_thread.run_sync(why_unheard, addresses)

@@ -84,7 +84,7 @@ class KeyCopies:
         self._found = {address: seen_at for address, seen_at in self._found.items() if now - seen_at < GONE_SECONDS}
         if not self._found:
             log.info("the other agent with this node's key is gone")
-            self._own_card.update(warning="")
+            self._own_card.warn("key copy", "")
             self._own_card.outbids = 0
             self._own_card.outbid(self._highest[0])  # other nodes still believe the copy's last card
         elif now - self._looked_at >= CHECK_SECONDS:
@@ -103,4 +103,4 @@ class KeyCopies:
             f"Stop one of them, run `rm {self._home}/identity.key` on its machine, and start it again"
         )
         log.error("%s", message)
-        self._own_card.update(warning=message[:MAX_WARNING])
+        self._own_card.warn("key copy", message[:MAX_WARNING])

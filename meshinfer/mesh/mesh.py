@@ -28,7 +28,7 @@ from trio import TaskStatus
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.config import PROBE_BYTES_PER_HOUR
-from meshinfer.mesh.address_book import AddressBook
+from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.mesh.announcement import Heard, sign
 from meshinfer.mesh.change_signal import Watch
@@ -39,6 +39,7 @@ from meshinfer.mesh.far_links import FarLinks
 from meshinfer.mesh.gossip import Gossip, GossipStatistics
 from meshinfer.mesh.indirect import IndirectProbes
 from meshinfer.mesh.key_copies import KeyCopies
+from meshinfer.mesh.lan_access import REFUSED, LanAccess
 from meshinfer.mesh.link_prober import LinkProber, LinkProberStatistics
 from meshinfer.mesh.live_topology import LiveTopology
 from meshinfer.mesh.membership import Membership
@@ -105,6 +106,8 @@ class MeshSettings:
     """Announce and listen by multicast DNS."""
     probe_bytes_per_hour: int = PROBE_BYTES_PER_HOUR
     """See `Settings.probe_bytes_per_hour`."""
+    checks_lan: bool = False
+    """Warn if this machine's system refuses the local network. It uses real sockets, so simulations leave it off."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +180,7 @@ class Mesh:
             rng=rng,
         )
         self._indirect = IndirectProbes(transport, self._relays_for, self._driver.tell, rng)
-        self._address_book = AddressBook(settings.home / "address-book.json")
+        self._address_book = AddressBook(settings.home / FILE_NAME)
         plan = DialPlan(self._own, transport.addresses, rng, settings.seeds)
         self._connector = Connector(
             transport,
@@ -310,6 +313,9 @@ class Mesh:
                 nursery.start_soon(self._far_links.run, name="far links")
                 if self._link_prober:
                     nursery.start_soon(self._link_prober.run, name="link probes")
+                if self._settings.checks_lan:
+                    access = LanAccess(self._missing_addresses, self._reached_addresses, self._on_lan_access)
+                    nursery.start_soon(access.run, name="LAN access")
                 if self._settings.discovery:
                     own_service = Self(
                         self._own, self._settings.mesh_id, self._own_card.card.name, self._own_card.card.agent_version
@@ -319,6 +325,7 @@ class Mesh:
                         self._transport.addresses,
                         self._on_hint,
                         is_alone=lambda: not self._transport.peers(),
+                        is_explained=lambda: self._own_card.card.warning.startswith(REFUSED),
                     )
                     nursery.start_soon(discovery.run, name="discovery")
                 task_status.started()
@@ -422,6 +429,12 @@ class Mesh:
             self._dial_plan.learn(hint.node_id, hint.addresses, trio.current_time(), fresh=True)
             self._connector.reconsider()
 
+    def _on_lan_access(self, warning: str) -> None:
+        self._own_card.warn("LAN access", warning)
+        if not warning:
+            self._dial_plan.forget_failures()
+            self._connector.reconsider()
+
     def _perform(self, effect: Effect) -> None:
         """Carry out an effect of the membership state machine."""
         match effect:
@@ -462,6 +475,16 @@ class Mesh:
         self._address_book.remember(peer, [*([reached] if reached else []), *announced])
 
     # --- derived values -------------------------------------------------------------------------
+
+    def _missing_addresses(self) -> list[str]:
+        """Addresses of the nodes that do not answer, or whose runners do not."""
+        plan, connected = self._dial_plan, self._transport.peers()
+        failing = plan.failing(trio.current_time()) - connected
+        missing = failing.union(self.doubtful(), self._own_card.card.blocked)
+        return [*plan.unreached_seeds(connected), *plan.addresses(missing)]
+
+    def _reached_addresses(self) -> list[str]:
+        return self._dial_plan.addresses(self._transport.peers())
 
     def _relays_for(self, node: NodeId) -> frozenset[NodeId]:
         """Relays for an indirect probe of `node`: neighbours that announce a link to it, or else all reachable ones."""

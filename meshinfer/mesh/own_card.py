@@ -38,6 +38,7 @@ class OwnCard:
         self.changes = ChangeSignal()
         """Signals changes in substance, which others should learn soon. Load and counters travel with the next
         announcement."""
+        self._warnings: dict[str, str] = {}
         self.outbids = 0
         """How often this run had to exceed the incarnation of another one."""
 
@@ -66,6 +67,13 @@ class OwnCard:
         if is_news:
             self.changes.notify()
         return self._card
+
+    def warn(self, topic: str, text: str) -> None:
+        """Set the warning about `topic`, or remove it if `text` is empty. The card shows the newest warning."""
+        self._warnings.pop(topic, None)
+        if text:
+            self._warnings[topic] = text
+        self.update(warning=next(reversed(self._warnings.values()), ""))
 
     def next_version(self) -> NodeCard:
         """Give the card a new version. Each announcement has its own, so that it supersedes all earlier ones."""

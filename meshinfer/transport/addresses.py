@@ -115,6 +115,24 @@ def with_scopes(host: str) -> tuple[str, ...]:
     return tuple(f"{host}%{scope}" for scope in scopes) or (host,)
 
 
+def lan_interfaces() -> list[ipaddress.IPv4Interface]:
+    """The IPv4 addresses, with their subnets, of all interfaces but loopback, VPNs and bridges to containers."""
+    found = [
+        ipaddress.IPv4Interface((ip.ip, ip.network_prefix))
+        for adapter in ifaddr.get_adapters()
+        if not (_CONTAINERS.match(adapter.name) or _VPNS.match(adapter.name))
+        for ip in adapter.ips
+        if isinstance(ip.ip, str)
+    ]
+    return [each for each in found if not each.ip.is_loopback and each.ip not in _TRANSLATED]
+
+
+def vpn_interfaces() -> list[str]:
+    """The names of VPN interfaces with an IPv4 address. A Mac always has some without one."""
+    adapters = (adapter for adapter in ifaddr.get_adapters() if _VPNS.match(adapter.name))
+    return [adapter.name for adapter in adapters if any(isinstance(ip.ip, str) for ip in adapter.ips)]
+
+
 def _interface_addresses() -> Iterator[tuple[Address, int]]:
     """Each address with the rank of its interface."""
     for adapter in ifaddr.get_adapters():

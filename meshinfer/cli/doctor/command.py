@@ -23,7 +23,6 @@ from meshinfer.cli.terminal import Steps, out, print_json, printable
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 _MARKS = {"good": ("✓", "green"), "notice": ("!", "yellow"), "bad": ("✗", "red")}
-_TUNNELS = ("tun", "tap", "wg", "utun", "ppp", "ipsec", "tailscale", "zt", "nordlynx", "proton")
 
 
 def doctor(
@@ -55,8 +54,10 @@ def _checks(
     def one(check: Callable[[], Finding | None]) -> Callable[[], list[Finding]]:
         return lambda: [found] if (found := check()) else []
 
+    settings, unreadable = machine.settings(place)
     yield "comparing versions", one(machine.versions)
-    yield "looking at disk and memory", one(partial(machine.disk, place))
+    yield "reading the settings", lambda: unreadable
+    yield "looking at disk and memory", one(partial(machine.disk, place, settings.models_dir))
     yield "looking at disk and memory", one(machine.memory)
     yield "looking at the battery", one(machine.power)
     yield "looking at the battery", one(sleep)
@@ -69,17 +70,18 @@ def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list
     from meshinfer.cli.agent_client import NoAgent, get
     from meshinfer.cli.doctor import machine, mesh
     from meshinfer.mesh.build_version import build_version
+    from meshinfer.transport.addresses import vpn_interfaces
 
     try:
         url = agent_url(api, home)
         state = first_event(url, api_key)
     except NoAgent as error:
-        port = None if api else machine.api_port(place)
+        here = [] if api else [found for check in (machine.api_port, machine.local_network) if (found := check(place))]
         do = f"{error.do}; then run this again, which also checks the network"
-        return [Finding("agent", error.what, do, "notice"), *([port] if port else [])]
+        return [Finding("agent", error.what, do, "notice"), *here]
     except MeshinferError as error:
         return [Finding("agent", error.what, error.do, "bad")]
-    found = mesh.findings(state, build_version(), _tunnels())
+    found = mesh.findings(state, build_version(), vpn_interfaces())
     with suppress(MeshinferError):  # an older agent has no such route
         found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
     return found
@@ -108,19 +110,6 @@ def first_event(url: str, api_key: str) -> Any:
     except ValueError as error:
         raise ProtocolError(f"{url} sent an event that is not JSON", do="check --api") from error
     raise ProtocolError(f"{url} does not say how the mesh is", expected="a meshinfer agent", do="check --api")
-
-
-def _tunnels() -> list[str]:
-    """Interfaces of VPNs that have an address."""
-    import socket
-
-    import psutil
-
-    return [
-        name
-        for name, addresses in psutil.net_if_addrs().items()
-        if name.startswith(_TUNNELS) and any(each.family == socket.AF_INET for each in addresses)
-    ]
 
 
 def _show(found: list[Finding], home: Path | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import shutil
 import tempfile
@@ -20,6 +21,10 @@ from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB, format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
+from meshinfer.cli.settings_file import settings_of
+from meshinfer.config import Settings
+from meshinfer.mesh.address_book import FILE_NAME, AddressBook
+from meshinfer.mesh.lan_access import refusal
 from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
 from meshinfer.serving.machine.battery import battery
 
@@ -29,6 +34,7 @@ LITTLE_MEMORY_BYTES = GIB
 HUB_SECONDS = 10.0
 CLOCK_SECONDS = 60.0
 """Certificates begin to fail when a clock is wrong by more: those of a new server may be minutes old."""
+_MOVE_MODELS = "name a directory on another disk with `meshinfer config set models_dir PATH`"
 
 
 def versions() -> Finding:
@@ -51,19 +57,31 @@ def versions() -> Finding:
     return Finding("versions", f"{here}, with the libraries that it needs")
 
 
-def disk(home: Path) -> Finding:
-    """Whether models have space in the home."""
-    place = next((each for each in (home, *home.parents) if each.is_dir()), Path("/"))
+def settings(home: Path) -> tuple[Settings, list[Finding]]:
+    """The settings of a home; if its file is invalid, the defaults and a finding."""
+    try:
+        return settings_of(home), []
+    except MeshinferError as error:
+        return Settings(home=home), [Finding("settings", error.what, error.do, "bad")]
+
+
+def disk(home: Path, models_dir: Path | None = None) -> Finding:
+    """Whether models have space in `models_dir`, or without one in the home."""
+    if models_dir is not None and not os.path.isdir(models_dir):  # noqa: PTH112 - Path.is_dir raises for a lost share
+        do = f"connect its disk, or {_MOVE_MODELS}"
+        return Finding("disk", f"the models' directory {models_dir} is not there", do, "notice")
+    models = Settings(home=home, models_dir=models_dir).models_path
+    place = next((each for each in (models, *models.parents) if os.path.isdir(each)), Path("/"))  # noqa: PTH112
     try:
         with tempfile.TemporaryFile(dir=place):
             free = shutil.disk_usage(place).free
     except OSError as error:
-        do = "free some space, or name another directory with --home or MESHINFER_HOME"
+        other_home = "" if models_dir else ", or another home with --home or MESHINFER_HOME"
+        do = f"free some space, or {_MOVE_MODELS}{other_home}"
         return Finding("disk", f"cannot write in {place}: {error.strerror}", do, "bad")
-    text = f"{format_bytes(free)} free for models in {home}"
+    text = f"{format_bytes(free)} free for models in {models_dir or home}"
     if free < LITTLE_DISK_BYTES:
-        do = "delete models with `meshinfer models rm MODEL`, or put MESHINFER_HOME on a larger disk"
-        return Finding("disk", text, do, "notice")
+        return Finding("disk", text, f"delete models with `meshinfer models rm MODEL`, or {_MOVE_MODELS}", "notice")
     return Finding("disk", text)
 
 
@@ -102,13 +120,19 @@ def engine(home: Path) -> Finding:
 def api_port(home: Path) -> Finding | None:
     """Whether an agent could listen here. None if it could."""
     from meshinfer.api.app import listen  # noqa: PLC0415 - takes half a second
-    from meshinfer.config import Settings  # noqa: PLC0415
 
     try:
-        listen(Settings(home=home)).close()
+        listen(settings(home)[0]).close()
     except MeshinferError as error:
         return Finding("port", error.what, error.do, "bad")
     return None
+
+
+def local_network(home: Path) -> Finding | None:
+    """Whether this machine's system would let an agent reach the nodes that it knows. None if it would."""
+    known = [address for addresses in AddressBook(home / FILE_NAME).entries().values() for address in addresses]
+    text, _, do = trio.run(refusal, [*settings(home)[0].peers, *known]).partition(". ")
+    return Finding("network", text, do, "bad") if text else None
 
 
 def hub() -> list[Finding]:

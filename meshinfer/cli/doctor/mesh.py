@@ -8,6 +8,7 @@ from typing import Any
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.status import lost_already, name_of, round_trip, versions
+from meshinfer.mesh.lan_access import REFUSED
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 
 _AWAY = {
@@ -39,16 +40,13 @@ def findings(state: Mapping[str, Any], installed: str, tunnels: Iterable[str] = 
         if link["blocked"]:
             source, target = name_of(link["source"], nodes), name_of(link["target"], nodes)
             found.append(Finding("firewall", f"{source} reaches {target}, but not its runners", ALLOW_RUNNERS, "bad"))
-    found += [
-        Finding("node", f"{node['name']}: {node['warning']}", state="bad")
-        for node in nodes.values()
-        if node.get("warning")
-    ]
+    found += [_warning(node) for node in nodes.values() if node.get("warning")]
     found += _models(sections)
     # Problems that the cards show are told above. The others are known only from what the agent said.
     known = " ".join(one.text for one in found)
     for warning in sections["warnings"].values():
-        if warning["text"] not in known and ALLOW_RUNNERS not in warning["text"]:
+        is_on_cards = ALLOW_RUNNERS in warning["text"] or warning["text"].startswith(REFUSED)
+        if warning["text"] not in known and not is_on_cards:
             ago = format_wait(max(0.0, now - warning["last"]))
             found.append(Finding("warning", f"{ago} ago: {warning['text']}", state="notice"))
     return found
@@ -58,6 +56,13 @@ def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
     """The models of which no live node has some layers."""
     told = (line.partition(". ") for line in lost_already(lost_layers))
     return [Finding("models", text, do, "notice") for text, _, do in told]
+
+
+def _warning(node: Mapping[str, Any]) -> Finding:
+    if node["warning"].startswith(REFUSED):
+        text, _, do = node["warning"].partition(". ")
+        return Finding("network", f"{node['name']}: {text}", do, "bad")
+    return Finding("node", f"{node['name']}: {node['warning']}", state="bad")
 
 
 def _agent(here: str, nodes: Mapping[str, Any], installed: str) -> Finding:

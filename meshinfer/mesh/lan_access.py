@@ -1,0 +1,155 @@
+"""Notices that this machine's own system refuses the local network, and says how to allow it.
+
+Failed dials cannot tell: Linux drops a refused TCP packet silently, and an absent peer gives EHOSTUNREACH just as macOS's
+Local Network privacy does. A datagram can, because `sendto` fails at once only if this system refuses it.
+
+    multicast with a TTL of 0      never leaves the machine; sent every few seconds
+    an empty datagram to a peer    only if that peer is missing, or if multicast is refused
+    a TCP connection to that peer  only if its datagram is refused: a firewall may allow TCP alone
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import logging
+import os
+import socket
+import sys
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.mesh.addresses import ip_of
+from meshinfer.transport.addresses import lan_interfaces, parse_address, vpn_interfaces
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 5.0
+PEERS_SECONDS = 15.0
+"""Interval for trying the same peers again while nothing changes. Their firewalls may log each attempt."""
+CONNECT_SECONDS = 4.0
+"""Linux reports an absent host after 3 s."""
+ABSENT_SECONDS = 2.0
+"""A later EHOSTUNREACH means that address resolution failed, so the packet had passed this machine's firewall."""
+PEERS_TRIED = 4
+REFUSED = "this machine refuses meshinfer the local network"
+"""The beginning of each warning."""
+_REFUSALS = frozenset({errno.EPERM, errno.EACCES, errno.EHOSTUNREACH, errno.EINVAL})
+"""A firewall gives EPERM. Routes of the types prohibit, unreachable and blackhole give the other three."""
+_MULTICAST_GROUP = "224.0.0.251"
+_MULTICAST_PORTS = (5353, 9)
+"""Multicast DNS and discard: a rule against the first alone only stops discovery, which has its own advice."""
+
+
+def refuses_multicast(interfaces: Sequence[ipaddress.IPv4Interface]) -> bool:
+    """Whether the system refuses multicast on all of these interfaces."""
+    sent = (_is_refused(_MULTICAST_GROUP, port, each.ip) for each in interfaces for port in _MULTICAST_PORTS)
+    return bool(interfaces) and all(sent)
+
+
+def _is_refused(host: str, port: int, interface: ipaddress.IPv4Address | None = None) -> bool:
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.setblocking(False)
+            if interface is not None:
+                probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, interface.packed)
+                probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 0)
+                probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 0)
+            probe.sendto(b"", (host, port))
+    except OSError as error:
+        return error.errno in _REFUSALS
+    return False
+
+
+async def _refuses_peer(address: str) -> bool:
+    host, port = parse_address(address)
+    if not _is_refused(host, port):
+        return False
+    began = trio.current_time()
+    with trio.move_on_after(CONNECT_SECONDS), trio.socket.socket() as probe:
+        try:
+            await probe.connect((host, port))
+        except OSError as error:
+            return error.errno != errno.EHOSTUNREACH or trio.current_time() < began + ABSENT_SECONDS
+        return False
+    return True
+
+
+def on_lan(addresses: Iterable[str], interfaces: Sequence[ipaddress.IPv4Interface]) -> list[str]:
+    """The addresses of other machines in the subnets of `interfaces`. An address book also has those of other networks."""
+    own = {each.ip for each in interfaces}
+    return [
+        address
+        for address in dict.fromkeys(addresses)
+        if (ip := ip_of(address)) is not None and ip not in own and any(ip in each.network for each in interfaces)
+    ]
+
+
+async def is_refused(peers: Sequence[str], *, multicast: bool, platform: str = sys.platform) -> bool:
+    """Whether the system refuses the LAN, by the addresses of `peers` in it and by whether it refuses `multicast`."""
+    if platform == "darwin" or not peers:  # macOS also refuses datagrams to a host that has just failed to answer
+        return multicast
+    verdicts: list[bool] = []
+
+    async def judge(address: str) -> None:
+        verdicts.append(await _refuses_peer(address))
+
+    async with trio.open_nursery() as nursery:
+        for address in peers[:PEERS_TRIED]:
+            nursery.start_soon(judge, address)
+    return any(verdicts)
+
+
+def advice(platform: str, vpns: Sequence[str], subnet: str, *, is_service: bool) -> str:
+    """The cause and, after a full stop, the remedy. It fits a card's warning. Pure."""
+    vpn = f"LAN access in your VPN ({vpns[0]})" if vpns else ""
+    if platform == "darwin":
+        program = Path(sys.executable).resolve().name[:20] if is_service else "your terminal"
+        do = f"Allow it for {program} in System Settings > Privacy & Security > Local Network"
+        return f"{REFUSED}. {do}{f', or allow {vpn}' if vpn else ''}"
+    firewall = f"outgoing traffic in the firewall, for example with `sudo ufw allow out to {subnet}`"
+    return f"{REFUSED}. Allow {f'{vpn}, or {firewall}' if vpn else f'{firewall}, or LAN access in your VPN'}"
+
+
+def _advice_here(interfaces: Sequence[ipaddress.IPv4Interface]) -> str:
+    # A service is a child of launchd, so macOS asks about Python itself and not about a terminal.
+    return advice(sys.platform, vpn_interfaces(), str(interfaces[0].network), is_service=os.getppid() == 1)
+
+
+async def refusal(peers: Iterable[str]) -> str:
+    """Check once. Returns the warning, or an empty string if the system allows the LAN."""
+    interfaces = lan_interfaces()
+    is_so = await is_refused(on_lan(peers, interfaces), multicast=refuses_multicast(interfaces))
+    return _advice_here(interfaces) if is_so else ""
+
+
+@dataclass(eq=False)
+class LanAccess:
+    """The driver: repeats the check, and calls `on_change` with the warning, or with an empty string when it ends."""
+
+    missing: Callable[[], Collection[str]]
+    """Addresses of the known nodes that this node does not reach, the most recently met first."""
+    reached: Callable[[], Collection[str]]
+    """Addresses of the others."""
+    on_change: Callable[[str], None]
+
+    async def run(self) -> None:
+        """Check until cancelled."""
+        warning, tried, tried_at = "", None, 0.0
+        while True:
+            await sleep_to_tick(LOOK_SECONDS)
+            interfaces, now = lan_interfaces(), trio.current_time()
+            multicast = refuses_multicast(interfaces)
+            peers = on_lan([*self.missing(), *(self.reached() if multicast or warning else ())], interfaces)
+            if not warning and (multicast, peers) == tried and now < tried_at + PEERS_SECONDS:
+                continue
+            tried, tried_at = (multicast, peers), now
+            found = _advice_here(interfaces) if await is_refused(peers, multicast=multicast) else ""
+            if found != warning:
+                warning = found
+                log.log(logging.WARNING if found else logging.INFO, "%s", found or "the local network is allowed again")
+                self.on_change(found)
