@@ -1,0 +1,166 @@
+"""Moves an instance that runs far slower than another placement of it would.
+
+Nodes correct their cards by what their runners measure (`serving.machine.throttling`). While an instance has sessions, its
+elected planner predicts it again from these cards and compares it with the best other placement. It moves the instance when
+
+- that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report, and
+- sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem.
+
+The move is a new epoch, as in a hand-over, so running answers continue. A placement that a person chose stays.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import fsum
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import InstanceId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.downloads import fetches
+from meshinfer.planning.measured import has_speeds
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.repair import uses_any
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.election import elect
+from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of, without
+from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.this_node import ThisNode
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 2.0
+LEAST_GAIN = 1.5
+"""Probes of equal machines differ by up to 1.3. Raising it leaves a slow node its layers if they can only be rebalanced."""
+MOVE_SECONDS = 10.0
+"""Cost of a move besides fetching files: loading layers, and the prefill of running sessions. It doubles with each move."""
+CALM_SECONDS = 3600.0
+"""Moves that are this old no longer raise the cost of the next one."""
+PLAN_SECONDS = 20.0
+"""Interval between plans for an instance that has no faster placement, unless the speed of one of its nodes changes."""
+
+
+@dataclass(slots=True)
+class Patience:
+    """Counts the time that the sessions of one instance lose, and decides when it moves. Pure."""
+
+    lost_seconds: float = 0.0
+    moves: int = 0
+    moved_at: float = 0.0
+
+    def lose(self, seconds: float, gain: float, fetch_seconds: float, now: float) -> bool:
+        """Record `seconds` of work that another placement would do `gain` times as fast. Returns whether to move now."""
+        if now >= self.moved_at + CALM_SECONDS:
+            self.moves = 0
+        self.lost_seconds += seconds * (1 - 1 / gain)
+        if self.lost_seconds < MOVE_SECONDS * 2**self.moves + fetch_seconds:
+            return False
+        self.lost_seconds, self.moves, self.moved_at = 0.0, self.moves + 1, now
+        return True
+
+
+def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
+    """How many times as fast `other` is. Assumed speeds are slow on purpose, so the measured steps must confirm it."""
+    steps = [report.step_seconds if report else 0.0 for report in instance.reports]
+    stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
+    sums = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
+    hops = fsum(hop.seconds for hop in running.hops if not hop.assumed)
+    return min(running.objective_seconds / other.objective_seconds, (stages + sums + hops) / other.tpot_seconds)
+
+
+@dataclass(frozen=True, slots=True)
+class _Faster:
+    """Placements that are clearly faster than the running one, best first, and the figures of the best."""
+
+    plans: Sequence[Plan]
+    gain: float
+    fetch_seconds: float
+
+
+class SlowPlacements:
+    """Watches the instances for which this node is the elected planner; `run` starts it."""
+
+    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+        self._this_node = this_node
+        self._planner = planner
+        self._candidates = NextPlacements(this_node)
+        self._patience: dict[InstanceId, Patience] = {}
+        self._found_best: dict[InstanceId, tuple[object, float]] = {}
+        """Instances without a faster placement: the speeds of their nodes then, and when."""
+
+    async def run(self) -> None:
+        """Move slow instances, one at a time, until cancelled."""
+        while True:
+            await sleep_to_tick(LOOK_SECONDS)
+            instances = self._this_node.instances()
+            present = {each.instance_id for each in instances}
+            self._patience = {key: each for key, each in self._patience.items() if key in present}
+            self._found_best = {key: each for key, each in self._found_best.items() if key in present}
+            for instance in filter(self._may_move, instances):
+                try:
+                    await self._look_at(instance)
+                except MeshinferError as error:
+                    log.info("%s stays where it is: %s", instance.placement.model_id, error)
+
+    def _may_move(self, instance: Instance) -> bool:
+        if instance.state != "ready" or not instance.sessions or instance.placement.is_fixed:
+            return False
+        node, staying = self._this_node, self._this_node.staying()
+        return (
+            len(staying) > 1
+            and elect(instance.placement.model_id, staying)[0] == node.node_id
+            and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it
+            and node.is_usable(instance)
+            and not node.mesh.is_resuming()
+            and next(loaded_ahead(instance.instance_id, node.mesh.topology()), None) is None
+        )
+
+    async def _look_at(self, instance: Instance) -> None:
+        now, cards = trio.current_time(), self._this_node.mesh.topology().by_id
+        speeds = [(cards[node].speeds, cards[node].slowdown) for node in instance.placement.node_ids if node in cards]
+        before, planned_at = self._found_best.get(instance.instance_id, (None, now))
+        if speeds == before and now < planned_at + PLAN_SECONDS:
+            return
+        patience = self._patience.setdefault(instance.instance_id, Patience())
+        self._found_best[instance.instance_id] = speeds, now
+        if (faster := await self._faster(instance)) is None:
+            patience.lost_seconds = 0.0
+            return
+        del self._found_best[instance.instance_id]
+        if patience.lose(LOOK_SECONDS, faster.gain, faster.fetch_seconds, now):
+            placed = await self._planner.move(instance, faster.plans)
+            where = ", ".join(map(self._this_node.called, placed.placement.node_ids))
+            log.info("%s moves to %s: that is %.1f times as fast", instance.placement.model_id, where, faster.gain)
+
+    async def _faster(self, instance: Instance) -> _Faster | None:
+        node, placement = self._this_node, instance.placement
+        card = await node.with_draft((await node.model_cards.get(placement.model_id)).card, placement.draft)
+        topology = with_memory_of(node.mesh.topology(), instance.instance_id)
+        if card.digest != placement.model_digest or not topology.by_id.keys() >= {*placement.node_ids}:
+            return None
+        unmeasured = {each.node_id for each in topology.nodes if not has_speeds(each)}
+        replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
+        left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
+        workload = Workload(placement.context_tokens, placement.concurrency)
+        preview = await self._candidates.preview(
+            without(left_out, topology), card, workload, Constraints.like(placement)
+        )
+        running = predict_placement(placement, topology, card, workload)
+        gains = [
+            (each, gain(instance, running, each.prediction))
+            for each in preview.plans
+            if each.prediction and each.placement != placement and not uses_any(each.placement, topology.blocked)
+        ]
+        clear = [(each, times) for each, times in gains if times >= LEAST_GAIN]
+        if not clear:
+            return None
+        best, times = clear[0]
+        fetch_seconds = max((each.seconds for each in fetches(card, best.placement, topology)), default=0.0)
+        return _Faster([each for each, _ in clear], times, fetch_seconds)
