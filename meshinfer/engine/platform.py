@@ -51,12 +51,30 @@ class Platform:
     def timer(self) -> Callable[[], float]:
         """The clock for measuring a computation as if nothing else ran on this machine.
 
-        On a Linux CPU this is the processor time of the calling thread, which computes its share of each operation. With
-        one thread, it is steady to 4 % on a machine with three times more work than cores. With several, it grows when
-        the others get no core. The load from other programs is a separate number on the node's card. Elsewhere this is
-        wall-clock time.
+        With the CPU kernels this is the processor time of the calling thread, which computes its share of each operation.
+        With one thread, it is steady to 4 % on a machine with three times more work than cores. With several, it grows when
+        the others get no core. The load from other programs is a separate number on the node's card.
+
+        Without the kernels, MLX computes in threads of its own while the calling thread sleeps, so all threads count.
+        On a GPU and on macOS this is wall-clock time.
         """
-        return time.thread_time if self.computes_float32 and sys.platform.startswith("linux") else time.perf_counter
+        if not (self.computes_float32 and sys.platform.startswith("linux")):
+            return time.perf_counter
+        return time.thread_time if self.kernels.path else _BusyClock()
+
+
+class _BusyClock:
+    """The time in which any thread of this process computes: its processor time, but no more than wall-clock time."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._processor, self._wall = time.process_time(), time.perf_counter()
+
+    def __call__(self) -> float:
+        processor, wall = time.process_time(), time.perf_counter()
+        self._seconds += min(processor - self._processor, wall - self._wall)
+        self._processor, self._wall = processor, wall
+        return self._seconds
 
 
 def prepare_process(*, build: bool = False, only_models: bool = False) -> Platform:

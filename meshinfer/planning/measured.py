@@ -15,7 +15,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Link
-from meshinfer.topology.speed import LEAST_RATE, LinkSpeed, NodeSpeed, engine_kind
+from meshinfer.topology.speed import LEAST_RATE, LinkSpeed, NodeSpeed, engine_kind, is_plausible
 
 UNMEASURED_NODE = NodeSpeed(
     stream_bytes_per_second=2e9,
@@ -25,6 +25,8 @@ UNMEASURED_NODE = NodeSpeed(
     layer_overhead_seconds=2e-4,
 )
 """One core of an old laptop: the rate at which one thread reads 4-bit weights, and a tenth of its arithmetic rate."""
+UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
+"""The same for a CPU without the kernels."""
 UNMEASURED_RTT_SECONDS = 0.15
 """Round trip of a link that is not measured yet, such as to a node that has just joined. It is that of an internet link
 (Petals uses the same value): a plan is possible, and any measured LAN or Wi-Fi link is preferred."""
@@ -51,11 +53,23 @@ class NodeRates:
     """Which part of it was not measured, as text. Empty if all was."""
 
 
+def has_speeds(node: NodeCard) -> bool:
+    """Whether the card has speeds that can be true. One that cannot discredits all: the same clock has measured them."""
+    checks = [is_plausible(each.kind, each.speed, node.arithmetic, node.cpu_cores) for each in node.speeds]
+    return bool(checks) and all(checks)
+
+
+def assumed_speed(node: NodeCard) -> NodeSpeed:
+    """The speed of a node without measurements."""
+    return UNMEASURED_WITHOUT_KERNELS if node.arithmetic.converts_weights else UNMEASURED_NODE
+
+
 def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
     """Speed of `node` with the weight formats of `card`."""
     measured = {each.kind: each.speed for each in node.speeds}
-    if not measured:
-        return NodeRates(UNMEASURED_NODE, UNMEASURED_NODE, "speed not measured yet")
+    if not has_speeds(node):
+        speed = assumed_speed(node)
+        return NodeRates(speed, speed, "its measured speed is implausible" if measured else "speed not measured yet")
     kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
     missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
     speeds = [measured.get(kind) or _slowest(measured.values()) for kind in kinds]

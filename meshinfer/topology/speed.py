@@ -65,6 +65,27 @@ class NodeSpeed:
     graph_seconds: Seconds = 0.0
     """Further time of each layer in a step that is not captured. 0: this engine captures no steps."""
 
+    def slower(self, factor: float) -> NodeSpeed:
+        """The speed at which everything takes `factor` times as long, within the bounds of the fields."""
+
+        def rate(value: float, least: float = 0.0) -> float:
+            return max(least, min(1e18, value / factor))
+
+        def seconds(value: float) -> float:
+            return min(3600.0, value * factor)
+
+        return NodeSpeed(
+            rate(self.stream_bytes_per_second, LEAST_RATE),
+            rate(self.flops_per_second, LEAST_RATE),
+            seconds(self.step_overhead_seconds),
+            seconds(self.sampling_seconds),
+            seconds(self.layer_overhead_seconds),
+            rate(self.cache_bytes_per_second),
+            rate(self.row_bytes_per_second),
+            rate(self.pass_bytes_per_second),
+            seconds(self.graph_seconds),
+        )
+
     def to_json(self) -> dict[str, float | None]:
         """For the HTTP API: rates per second, times in microseconds."""
         return {
@@ -77,6 +98,30 @@ class NodeSpeed:
             "layer_overhead_us": round(self.layer_overhead_seconds * 1e6, 1),
             "sampling_us": round(self.sampling_seconds * 1e6, 1),
         }
+
+
+FASTEST_DEVICE = (5e13, 5e16)
+"""Bytes and FLOP per second that no accelerator reaches: five times those of the fastest data-centre GPUs."""
+FASTEST_CORE = (1e11, 1e12)
+"""The same for a processor core with the CPU kernels. At 5 GHz, it loads 64 bytes per cycle only from its first-level cache."""
+FASTEST_BLAS_CORE = (5e10, 3.5e11)
+"""The same for a core without the kernels, with float weights: two 512-bit units at 5.5 GHz."""
+FASTEST_WITHOUT_KERNELS = (5e9, 2e11)
+"""The same for quantised weights without the kernels, which MLX unpacks in one thread."""
+
+
+def is_plausible(kind: str, speed: NodeSpeed, arithmetic: bool | Arithmetic, cores: int) -> bool:
+    """Whether a machine with this engine and these cores can be that fast. A clock that misses the work gives such speeds."""
+    arithmetic, count = Arithmetic(arithmetic), max(1, cores)
+    if arithmetic.has_kernels:
+        stream, flops = FASTEST_CORE
+    elif not arithmetic.converts_weights:
+        (stream, flops), count = FASTEST_DEVICE, 1
+    elif kind in FLOAT_KINDS:
+        stream, flops = FASTEST_BLAS_CORE
+    else:
+        (stream, flops), count = FASTEST_WITHOUT_KERNELS, 1
+    return speed.stream_bytes_per_second <= count * stream and speed.flops_per_second <= count * flops
 
 
 @dataclass(frozen=True, slots=True)

@@ -531,7 +531,8 @@ def test_fetch_rate_is_limited_by_the_disk():
 def on_a_cable(bandwidth: float, **more: object) -> Topology:
     """Two nodes, neither of which can hold the model alone."""
     cards = [
-        node_card(name, 500 * MIB, computes_float32=True, encodes_activations=True, **more) for name in ("ada", "bea")
+        node_card(name, 500 * MIB, computes_float32=True, keeps_weights=True, encodes_activations=True, **more)
+        for name in ("ada", "bea")
     ]
     links = [
         Link(a.node_id, b.node_id, 0.001, bandwidth_bytes_per_second=bandwidth) for a in cards for b in cards if a != b

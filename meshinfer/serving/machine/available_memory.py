@@ -46,23 +46,26 @@ def _limited_groups(own_groups: Path = OWN_GROUPS, mounts: Path = MOUNTS) -> lis
     found: list[_ControlGroup] = []
     for controllers, path in own_paths(own_groups):
         if controllers is None:
-            names = (("memory.max", "memory.high"), "memory.current", "inactive_file")
+            names = (("memory.max", "memory.high"), "memory.current", ("inactive_file", "active_file", "file_mapped"))
             found += [group for level in levels(mounts, path) if (group := _read(level, *names))]
         elif "memory" in controllers:
-            names = (("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_inactive_file")
+            cache = ("total_inactive_file", "total_active_file", "total_mapped_file")
+            names = (("memory.limit_in_bytes",), "memory.usage_in_bytes", cache)
             found += [group for level in levels(mounts / "memory", path) if (group := _read(level, *names))]
     return found
 
 
-def _read(group: Path, limits: tuple[str, ...], usage: str, reclaimable: str) -> _ControlGroup | None:
+def _read(group: Path, limits: tuple[str, ...], usage: str, cache: tuple[str, str, str]) -> _ControlGroup | None:
     allowed = min((limit for name in limits if (limit := _number(group / name)) is not None), default=_UNLIMITED)
     if allowed >= _UNLIMITED:
         return None
     try:
         used = int((group / usage).read_text())
         stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
-        # The kernel frees file pages that have not been used for a while before it refuses memory or kills.
-        return _ControlGroup(allowed, used - int(stat.get(reclaimable, 0)))
+        # The kernel frees the page cache before it refuses memory or kills. Files that were read twice, such as a model's,
+        # are active. Mapped ones are code that runs.
+        inactive, active, mapped = (int(stat.get(name, 0)) for name in cache)
+        return _ControlGroup(allowed, used - inactive - max(0, active - mapped))
     except (OSError, ValueError):
         return None  # this container does not see the group
 

@@ -8,12 +8,12 @@ probe's numbers; the smoothed ratio is the factor, and the node publishes probe 
 - It is weighted by steps: a minute of decoding counts more than a second.
 - The weight of old evidence halves every `HALF_LIFE_SECONDS`, so new runs count more after a pause. The factor itself
   does not drift back while nothing runs, since nothing new is known.
-- It is bounded to a factor of four: beyond that something is wrong that a factor cannot correct.
+- It is bounded to a factor of four: larger and sudden differences are for `throttling`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import exp, isfinite, log
 
 from meshinfer.topology.speed import NodeSpeed
@@ -80,25 +80,4 @@ class Calibration:
 
     def applied(self, kind: str, speed: NodeSpeed) -> NodeSpeed:
         """The probe's `speed`, corrected by the factor."""
-        factor = self.factor(kind)
-        return replace(
-            speed,
-            stream_bytes_per_second=_rate(speed.stream_bytes_per_second / factor),
-            flops_per_second=_rate(speed.flops_per_second / factor),
-            step_overhead_seconds=_seconds(speed.step_overhead_seconds * factor),
-            sampling_seconds=_seconds(speed.sampling_seconds * factor),
-            layer_overhead_seconds=_seconds(speed.layer_overhead_seconds * factor),
-            cache_bytes_per_second=min(1e18, speed.cache_bytes_per_second / factor),
-            row_bytes_per_second=min(1e18, speed.row_bytes_per_second / factor),
-            pass_bytes_per_second=min(1e18, speed.pass_bytes_per_second / factor),
-            graph_seconds=_seconds(speed.graph_seconds * factor),
-        )
-
-
-def _rate(value: float) -> float:
-    """Clamped to the range that a card may publish."""
-    return max(1e-3, min(1e18, value))
-
-
-def _seconds(value: float) -> float:
-    return min(3600.0, value)
+        return speed.slower(self.factor(kind))

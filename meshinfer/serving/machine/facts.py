@@ -28,6 +28,7 @@ from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import engine_command, run_engine
 from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
+from meshinfer.serving.machine.usable_memory import offered_bytes
 
 log = logging.getLogger(__name__)
 
@@ -65,11 +66,16 @@ class MachineFacts:
     cpu_cores: int
     memory_total_bytes: int
     memory_usable_bytes: int
+    """At the start; `usable_memory` follows it from then on."""
+    device_memory_bytes: int | None = None
+    kernels: str = ""
+    """See `EngineFacts`."""
 
 
-async def measure_machine(home: Path, memory_limit_bytes: int, memory_reserve: float) -> MachineFacts:
-    """The machine's facts. Usable memory is the operator's limit or, without one, what is available now less the
-    reserve.
+async def measure_machine(
+    home: Path, memory_limit_bytes: int, memory_reserve: float, *, limit_follows: bool = False
+) -> MachineFacts:
+    """The machine's facts. For the usable memory, see `usable_memory.offered_bytes`.
 
     Raises:
         MeshinferError: the engine cannot be loaded; the text has the engine's own error.
@@ -78,9 +84,8 @@ async def measure_machine(home: Path, memory_limit_bytes: int, memory_reserve: f
     if engine.slow_because:
         log.warning("%s", engine.slow_because)
     total = total_bytes()
-    available = int(available_bytes() * (1 - memory_reserve))
-    if engine.device_memory_bytes is not None:
-        available = min(available, int(engine.device_memory_bytes * (1 - memory_reserve)))
+    ceiling = (total if engine.device_memory_bytes is None else engine.device_memory_bytes) * (1 - memory_reserve)
+    usable = offered_bytes(available_bytes(), total, memory_limit_bytes, memory_reserve, ceiling, follows=limit_follows)
     return MachineFacts(
         platform=f"{platform.system()} {platform.machine()}",
         accelerator=engine.accelerator,
@@ -88,7 +93,9 @@ async def measure_machine(home: Path, memory_limit_bytes: int, memory_reserve: f
         keeps_weights=engine.keeps_weights,
         cpu_cores=usable_cores(),
         memory_total_bytes=total,
-        memory_usable_bytes=min(memory_limit_bytes, total) if memory_limit_bytes else available,
+        memory_usable_bytes=usable,
+        device_memory_bytes=engine.device_memory_bytes,
+        kernels=engine.kernels,
     )
 
 

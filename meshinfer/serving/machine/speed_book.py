@@ -5,13 +5,14 @@ so that neither unplugging a laptop nor a restart repeats them. A kind of weight
 
 - when it is wanted and has no number under the present fingerprint;
 - when its number is unsteady (a busy machine): every ten minutes, a few times after each start; the best one is kept;
+- when real runs have contradicted its number;
 - after a failed probe, with a growing back-off.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 import msgspec
@@ -99,6 +100,7 @@ class SpeedBook:
     _tries: dict[str, _Tries] = field(default_factory=dict[str, _Tries])
     _failures: int = 0
     _failed_until: float = 0.0
+    _doubted: set[str] = field(default_factory=set[str])
 
     @classmethod
     def from_bytes(cls, data: bytes, fingerprint: str) -> SpeedBook:
@@ -129,8 +131,20 @@ class SpeedBook:
             return False
         self.fingerprint = fingerprint
         self._tries.clear()
+        self._doubted.clear()
         self._failures, self._failed_until = 0, 0.0
         return True
+
+    def drop_implausible(self, is_plausible: Callable[[str, NodeSpeed], bool]) -> bool:
+        """Drop the present fingerprint's speeds if one of them cannot be true. Returns whether it did."""
+        if all(is_plausible(each.kind, each.speed) for each in self.present.kinds):
+            return False
+        self.machines[self.fingerprint] = replace(self.present, kinds=())
+        return True
+
+    def doubt(self) -> None:
+        """Measure all kinds again. Their numbers stay until then, and are replaced however good they looked."""
+        self._doubted = set(self.by_kind)
 
     def due(self, wanted: Mapping[str, LayerShape], now: float) -> dict[str, LayerShape]:
         """Kinds to measure now; none if all are known or if it is too early to try again."""
@@ -139,7 +153,7 @@ class SpeedBook:
         return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, now)}
 
     def _is_due(self, kind: str, now: float) -> bool:
-        if (known := self.by_kind.get(kind)) is None:
+        if (known := self.by_kind.get(kind)) is None or kind in self._doubted:
             return True
         tries = self._tries.setdefault(kind, _Tries(not_before=now + UNSTEADY_AGAIN_SECONDS))
         return known.spread > UNSTEADY_SPREAD and tries.count < UNSTEADY_TRIES and now >= tries.not_before
@@ -151,7 +165,8 @@ class SpeedBook:
         for new in report.kinds:
             tries = self._tries.setdefault(new.kind, _Tries())
             tries.count, tries.not_before = tries.count + 1, now + UNSTEADY_AGAIN_SECONDS
-            if (old := kinds.get(new.kind)) is None or _quality(new) > _quality(old):
+            if (old := kinds.get(new.kind)) is None or new.kind in self._doubted or _quality(new) > _quality(old):
+                self._doubted.discard(new.kind)
                 # The newest comes last; if there are too many, the oldest are dropped.
                 kinds.pop(new.kind, None)
                 kinds[new.kind] = new

@@ -1,8 +1,8 @@
-"""Decides when this node measures its own speed: the driver around `speed_book` and `calibration`.
+"""Decides when this node measures its own speed: the driver around `speed_book`, `calibration` and `throttling`.
 
     every 2 s ─► is a kind due, and no runner here? ─► probe process ─► speed book ─► speed.json, node card
                                                             ╳ killed when a runner starts
-    heartbeats of runners ─► calibration ─────────────────────────────────────────► node card
+    heartbeats of runners ─► calibration, throttling ─────────────────────────────► node card
 
 The node's card is first published without speeds, so that the agent's start waits for nothing. A probe never runs next
 to a runner: each would slow the other down. So it starts only while this node holds no seat, and a runner that starts
@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,23 +25,26 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import ModelId, PlacementId
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.units import MIB
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.cost import LayerWork, StageSpeed, decode_time
+from meshinfer.planning.measured import assumed_speed, node_rates
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.available_memory import available_bytes
 from meshinfer.serving.machine.calibration import Calibration
-from meshinfer.serving.machine.speed_book import SpeedBook, wanted_kinds
+from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, wanted_kinds
 from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process, machine_fingerprint
+from meshinfer.serving.machine.throttling import Throttling
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
+from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.placement import Placement
-from meshinfer.topology.speed import NodeSpeed, engine_kind
+from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -51,6 +54,8 @@ LOOK_SECONDS = 2.0
 FINGERPRINT_SECONDS = 60.0
 NEWS_SHARE = 0.05
 """Smallest change of a speed that is published; two runs differ by as much."""
+PROBE_BYTES = 300 * MIB
+"""A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +66,7 @@ class ProbePorts:
     wanted: Callable[[], Awaitable[Mapping[str, LayerShape]]]
     """Kinds of weights whose speed this node should know."""
     at_work: Callable[[], bool]
-    """Whether memory is promised here or a runner lives."""
+    """Whether a probe must wait: memory is promised here, a runner lives, or memory is short."""
     memory_to_try: Callable[[], int]
     """Bytes that runners may use, as far as is known now; 0 if the operator has set a limit."""
     publish_speeds: Callable[[tuple[KindSpeed, ...]], None]
@@ -78,6 +83,8 @@ class ProbePorts:
     """Runs a blocking function. Simulations call it directly, because their virtual clock does not wait for threads."""
     is_slowed: Callable[[], bool] = lambda: False
     """Whether the node's card says that other programs slow down the engine."""
+    own_card: Callable[[], NodeCard] | None = None
+    """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
 
 
 class SpeedProbe:
@@ -87,6 +94,9 @@ class SpeedProbe:
         self._ports = ports
         self._probe_gate = probe_gate
         self._calibration = Calibration()
+        self._throttling = Throttling()
+        self._unmeasured: set[str] = set()
+        """Kinds that have run here before any was measured."""
         self._steps: dict[SeatKey, int] = {}
         """Steps of each living runner at the last look."""
         self._published: dict[str, NodeSpeed] = {}
@@ -95,6 +105,7 @@ class SpeedProbe:
         """Look, measure and calibrate until cancelled; a running probe process is killed then."""
         ports = self._ports
         book = await self._open_book()
+        self._drop_implausible(book)
         self._publish(book)
         if ceiling := book.present.memory_ceiling_bytes:
             ports.publish_memory(ceiling)
@@ -104,7 +115,8 @@ class SpeedProbe:
                 looked_at = trio.current_time()
                 if book.look(await ports.in_thread(ports.fingerprint)):
                     log.info("this machine has changed; its speed is measured again unless it is known already")
-                    self._calibration = Calibration()
+                    self._drop_implausible(book)
+                    self._calibration, self._throttling = Calibration(), Throttling()
                     self._published.clear()
                     self._publish(book)
             self._calibrate(book)
@@ -121,7 +133,7 @@ class SpeedProbe:
         memory_bytes = 0 if book.present.memory_tried else ports.memory_to_try()
         question = ProbeQuestion(tuple(due.items()), memory_bytes)
         try:
-            report = await self._probe_gate.probe(partial(ports.ask, question))
+            report = await self._probe_gate.probe(partial(self._ask, question))
         except MeshinferError as error:
             again = book.failed(trio.current_time())
             why = str(error).rstrip(".")
@@ -132,11 +144,28 @@ class SpeedProbe:
             return
         for kind in book.measured(report, trio.current_time()):
             self._calibration.forget(kind)
+            self._throttling.forget()
             self._published.pop(kind, None)
         await ports.in_thread(partial(self._write, book.to_bytes()))
-        if report.memory is not None:
+        if report.memory is not None and report.memory.stopped_by == "refused":  # a shortage passes, a limit stays
             ports.publish_memory(report.memory.usable_bytes)
         self._publish(book)
+
+    async def _ask(self, question: ProbeQuestion) -> SpeedReport:
+        report = await self._ports.ask(question)
+        for each in report.kinds:
+            if not self._is_plausible(each.kind, each.speed):
+                rates = each.speed.stream_bytes_per_second / 1e9, each.speed.flops_per_second / 1e9
+                raise MeshinferError(f"{rates[0]:.0f} GB/s and {rates[1]:.0f} GFLOP/s are implausible here")
+        return report
+
+    def _is_plausible(self, kind: str, speed: NodeSpeed) -> bool:
+        own_card = self._ports.own_card
+        return own_card is None or is_plausible(kind, speed, self._ports.arithmetic, own_card().cpu_cores)
+
+    def _drop_implausible(self, book: SpeedBook) -> None:
+        if book.drop_implausible(self._is_plausible):
+            log.info("%s has implausible speeds; they are measured again", self._path)
 
     # --- calibration ----------------------------------------------------------------------------
 
@@ -144,6 +173,8 @@ class SpeedProbe:
         """Compare the step times of the runners with what the probe's numbers predict."""
         running = self._ports.running()
         self._steps = {key: steps for key, steps in self._steps.items() if key in running}
+        stepping = {key: each for key, each in running.items() if each[0].steps > self._steps.get(key, 0)}
+        self._notice_throttling(book, stepping)
         for key, (heartbeat, placement, card) in running.items():
             before = self._steps.get(key, 0)
             self._steps[key] = heartbeat.steps
@@ -159,6 +190,30 @@ class SpeedProbe:
             steps = heartbeat.steps - before
             self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
         self._publish(book)
+
+    def _notice_throttling(
+        self, book: SpeedBook, stepping: Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]
+    ) -> None:
+        """Compare the wall-clock times of steps with the most that the card, without throttling, can explain."""
+        if self._ports.own_card is None:
+            return
+        now, before = trio.current_time(), self._throttling.factor
+        node = replace(self._ports.own_card(), speeds=book.speeds(self._calibration.applied))
+        for key, (heartbeat, placement, card) in stepping.items():
+            if card is None:
+                continue
+            seat, rates = placement.seats[key.seat_index], node_rates(node, card)
+            alone = step_seconds(
+                card, seat.start, seat.end, rates.layers, rates.head, node.arithmetic, heartbeat.cache_bytes
+            )
+            # At worst, sessions and runners take turns, and a tensor rank is no faster than its whole stage.
+            self._throttling.observe(alone * max(1, heartbeat.sessions) * len(stepping), heartbeat.step_seconds, now)
+            if not node.speeds:
+                self._unmeasured.add(engine_kind(card.weight_kind, node.arithmetic))
+        if before == 1 and self._throttling.factor > 1:
+            log.info("this machine computes %.0f times slower than predicted", self._throttling.factor)
+        if self._throttling.expire(now):
+            book.doubt()
 
     def _predicted_seconds(
         self, book: SpeedBook, card: ModelCard, placement: Placement, seat_index: int, heartbeat: Heartbeat
@@ -176,12 +231,20 @@ class SpeedProbe:
     # --- publishing -----------------------------------------------------------------------------
 
     def _publish(self, book: SpeedBook) -> None:
-        speeds = book.speeds(self._calibration.applied)
+        speeds, factor = book.speeds(self._corrected), self._throttling.factor
+        if not speeds and factor > 1 and self._ports.own_card is not None:
+            # No probe runs next to a runner, so a node that got layers right after its start has only its real runs.
+            slower = assumed_speed(self._ports.own_card()).slower(factor)
+            speeds = tuple(KindSpeed(kind, slower) for kind in sorted(self._unmeasured)[:KINDS_LIMIT])
         for new in speeds:
             before = self._published.get(new.kind)
             if before is None or _differ(before.stream_bytes_per_second, new.speed.stream_bytes_per_second):
                 self._published[new.kind] = new.speed
         self._ports.publish_speeds(tuple(KindSpeed(new.kind, self._published[new.kind]) for new in speeds))
+
+    def _corrected(self, kind: str, measured: NodeSpeed) -> NodeSpeed:
+        speed = self._calibration.applied(kind, measured).slower(self._throttling.factor)
+        return speed if self._is_plausible(kind, speed) else measured
 
     # --- speed.json -----------------------------------------------------------------------------
 
@@ -240,9 +303,19 @@ def _differ(before: float, now: float) -> bool:
 
 
 def node_probe(
-    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None = None
+    this_node: ThisNode,
+    seats: SeatService,
+    store: ModelStore,
+    parts: PartStore | None = None,
+    *,
+    kernels: str = "",
+    limit_memory: Callable[[int], None] | None = None,
 ) -> SpeedProbe:
-    """The probe of this node, for the kinds of weights of the models in `store` and `parts`."""
+    """The probe of this node, for the kinds of weights of the models in `store` and `parts`.
+
+    `kernels` is the file of the CPU kernels. `limit_memory` is called if the engine is refused memory, with what it got; by
+    default that lowers the card's usable memory once.
+    """
     settings, card, update_card = this_node.settings, this_node.own_card, this_node.update_card
     arithmetic = card().arithmetic
 
@@ -255,7 +328,7 @@ def node_probe(
         return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=arithmetic)
 
     def memory_to_try() -> int:
-        if settings.memory_limit_bytes:
+        if settings.memory_limit_bytes and not settings.memory_limit_follows:
             return 0
         return min(card().memory_usable_bytes, int(available_bytes() * (1 - settings.memory_reserve)))
 
@@ -276,15 +349,18 @@ def node_probe(
         ProbePorts(
             home=settings.home,
             wanted=wanted,
-            at_work=lambda: bool(card().memory_promised_bytes or seats.runners.pids()),
+            at_work=lambda: (
+                bool(card().memory_promised_bytes or seats.runners.pids()) or available_bytes() < PROBE_BYTES
+            ),
             memory_to_try=memory_to_try,
             publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
-            publish_memory=publish_memory,
+            publish_memory=limit_memory or publish_memory,
             running=running,
-            fingerprint=partial(machine_fingerprint, card().accelerator),
+            fingerprint=partial(machine_fingerprint, card().accelerator, kernels),
             ask=ask_process,
             arithmetic=arithmetic,
             is_slowed=lambda: card().slowdown > 1,
+            own_card=card,
         ),
         seats.runners.probe_gate,
     )

@@ -8,12 +8,14 @@ import os
 import platform
 import subprocess
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import run_engine
 from meshinfer.serving.machine.battery import battery
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -22,8 +24,8 @@ MEASURING_SECONDS = 5.0
 """For all kinds of one probe, once its process has started. Longer gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
 """For a probe's process to start, wait for a calm machine, measure and answer: 7 to 12 s, several times as long on a busy machine."""
-ENGINE_REVISION = 3
-"""Raise it when a change makes the engine much faster: every node then measures its speed again."""
+ENGINE_REVISION = 4
+"""Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again."""
 ENGINE_VARIABLES = ("MESHINFER_KERNELS", "MESHINFER_THREADS", "MESHINFER_BLAS", "OPENBLAS_NUM_THREADS")
 """Environment variables that change what the engine computes with."""
 
@@ -37,8 +39,11 @@ class ProbeQuestion:
     """Memory to try to allocate; 0: no trial."""
 
 
-def machine_fingerprint(accelerator: str) -> str:
-    """Identifies everything that a speed depends on and that does not change from minute to minute."""
+def machine_fingerprint(accelerator: str, kernels: str = "") -> str:
+    """Identifies everything that a speed depends on and that does not change from minute to minute.
+
+    `kernels` is the file of the CPU kernels. Its name has their instruction set and a digest of their sources.
+    """
     versions = [f"engine {ENGINE_REVISION}"]
     for name in ("mlx", "mlx-lm"):
         try:
@@ -47,7 +52,19 @@ def machine_fingerprint(accelerator: str) -> str:
             versions.append(f"no {name}")
     settings = [f"{name}={os.environ.get(name, '')}" for name in ENGINE_VARIABLES]
     machine = [platform.machine(), accelerator, str(psutil.cpu_count()), str(psutil.virtual_memory().total)]
-    return digest_hex("|".join([*machine, *versions, *settings, _power_source()]).encode())
+    # Runners compute without the kernels once a cleaner has emptied the cache directory.
+    library = Path(kernels).name if kernels and Path(kernels).exists() else "no kernels"
+    computes_with = [library, _processor_name(), f"{usable_cores()} cores"]
+    return digest_hex("|".join([*machine, *computes_with, *versions, *settings, _power_source()]).encode())
+
+
+def _processor_name() -> str:
+    """On Linux, where MLX names only the architecture: a home may move to another laptop of the same size."""
+    try:
+        with Path("/proc/cpuinfo").open(errors="replace") as lines:
+            return next((line for line in lines if line.startswith(("model name", "CPU part"))), "")
+    except OSError:
+        return ""
 
 
 def _power_source() -> str:
