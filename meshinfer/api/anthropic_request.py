@@ -21,17 +21,15 @@ from meshinfer.api.errors import UnsupportedParameter
 from meshinfer.api.generated_schemas import AnthropicMessage, TokenCount
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
-    Int,
     StopStrings,
     TextContent,
     TokenLimit,
     Tolerant,
-    engine_top_p,
     model_id_of,
     reasoning_arguments,
     refuse_misspelt,
-    without_nulls,
 )
+from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter
 
@@ -82,7 +80,7 @@ _MESSAGE = {
 }
 
 
-class MessagesBody(Tolerant):
+class MessagesBody(Tolerant, SamplingOptions):
     """The supported fields of the request body. Messages, system prompt and tools are checked when they are converted."""
 
     model: Annotated[str, Field(min_length=1, max_length=256)]
@@ -93,9 +91,6 @@ class MessagesBody(Tolerant):
     max_tokens: TokenLimit | None = None
     stop_sequences: StopStrings | None = None
     stream: bool = False
-    temperature: Annotated[float, Field(ge=0, le=10)] | None = None
-    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
-    top_k: Annotated[Int, Field(ge=-1, lt=2**31)] | None = None
     tools: Annotated[tuple[dict[str, Any], ...], Field(max_length=1024), BeforeValidator(_fixed)] = ()
     tool_choice: ToolChoice = ToolChoice()
     thinking: _Thinking | None = None
@@ -136,7 +131,8 @@ def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
     Raises:
         BadParameter: a field is wrong or unsupported. The error names the first one.
     """
-    given = without_nulls(body)
+    given = supported_sampling(body, MessagesBody.model_fields)
+    given.pop("speed", None)  # Anthropic's fast mode, not a misspelt `seed`
     for name, reason in _NOT_SERVED.items():
         if given.get(name):
             raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
@@ -154,20 +150,15 @@ def to_input(body: MessagesBody) -> GenerationInput:
         UnknownModel: this is not a valid model name.
         BadParameter: a message or a tool is malformed or not supported.
     """
-    given = {
-        "temperature": body.temperature,
-        "top_p": engine_top_p(body.top_p),
-        "top_k": None if body.top_k is None else max(body.top_k, 0),  # -1 and 0: off
-    }
     answer_format = body.output_config.format or body.output_format
-    return GenerationInput(
+    ask = GenerationInput(
         model_id=model_id_of(body.model),
         messages=template_messages(body.system, body.messages),
         continues_last=True,
         template_arguments=reasoning_arguments(body.thinks, body.output_config.effort),
         max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,
         stops=tuple(body.stop_sequences or ()),
-        sampling={name: value for name, value in given.items() if value is not None},
         tools=callable_tools(body.tools, body.tool_choice, body.messages),
         answer_format=answer_format and AnswerFormat("json_schema", to_json(answer_format.schema_).decode()),
     )
+    return with_sampling(ask, body)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import re
 from typing import Any
 
 import trio
@@ -12,6 +13,7 @@ from starlette.requests import ClientDisconnect, Request
 from meshinfer.api.errors import BodyTooLarge
 from meshinfer.api.large_json import TooManyValues, parse_in_steps
 from meshinfer.api.validation import shown
+from meshinfer.base.decoding import wide_encoding
 from meshinfer.base.errors import BadInput, DeadlineExceeded
 from meshinfer.base.units import format_bytes
 
@@ -28,6 +30,9 @@ FEW_VALUES = 10_000
 # One at a time, because each such thread delays the event loop by a few milliseconds.
 _large_bodies = trio.CapacityLimiter(1)
 
+# Escaped or as bytes. Only `parse_in_steps` replaces lone ones.
+_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]")
+
 
 async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]:
     """Read the JSON object in the body.
@@ -41,10 +46,12 @@ async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]
     if data.startswith(codecs.BOM_UTF8):  # editors on Windows begin a file with it
         del data[: len(codecs.BOM_UTF8)]
     try:
-        if len(data) > SMALL_BYTES or data.count(b",") > FEW_VALUES:
+        if wide := wide_encoding(bytes(data[:64])):  # as PowerShell writes files
+            data = await trio.to_thread.run_sync(_as_utf8, data, wide, limiter=_large_bodies)
+        if len(data) > SMALL_BYTES or data.count(b",") > FEW_VALUES or _SURROGATE.search(data):
             value = await trio.to_thread.run_sync(parse_in_steps, data, limiter=_large_bodies)
         else:
-            # Unlike the standard library, this limits the depth and rejects NaN and lone surrogates.
+            # Unlike the standard library, this limits the depth and rejects NaN.
             value = from_json(data, allow_inf_nan=False)
     except TooManyValues as error:
         raise BadInput(f"the body has {error}", do="send a smaller request") from error
@@ -53,6 +60,10 @@ async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]
     if not isinstance(value, dict):
         raise BadInput(f"the body is {shown(value)}", expected="a JSON object")
     return value
+
+
+def _as_utf8(data: bytearray, codec: str) -> bytes:
+    return data.decode(codec, "replace").encode()
 
 
 async def _read(request: Request, limit_bytes: int) -> bytearray:

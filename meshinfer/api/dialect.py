@@ -91,6 +91,10 @@ class GenerationInput:
     answer_format: AnswerFormat | None = None
     truncates: bool = False
     """Drop the oldest of `messages` if they do not fit (`truncation`). Otherwise that is an error."""
+    suffix: str = ""
+    """The text after the answer. With it, `prompts` are the texts before the answer (fill-in-the-middle)."""
+    dry_breakers: tuple[str, ...] = ()
+    """Texts across which DRY sees no repetition."""
 
     @property
     def answers(self) -> int:
@@ -119,7 +123,7 @@ class Timing:
     token_times: tuple[float, ...] = ()
     """Only recorded for exact prompts."""
     node_ids: tuple[NodeId, ...] = ()
-    """The nodes that computed it, in pipeline order. Empty if a stop string ended the answer."""
+    """The nodes that computed it, in pipeline order."""
     loaded_at: float = 0.0
     """End of the wait for the model, if it had to be placed or loaded; otherwise `started_at`."""
     first_token_at: float = 0.0

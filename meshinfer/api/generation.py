@@ -179,6 +179,12 @@ class Generation:
                     "logit_bias", f"'logit_bias' names token {token_id}", expected=f"ids below {card.vocab_size}"
                 )
 
+        sampling = {**model.usual_sampling, **ask.sampling}
+        if ask.dry_breakers:
+            breakers = partial(model.breaker_bits, ask.dry_breakers)
+            sampling["dry_breakers"] = await trio.to_thread.run_sync(breakers, abandon_on_cancel=True)
+        stop_token_ids = model.infill_stop_ids if ask.suffix else model.stop_token_ids
+
         def request(prompt: Prompt, answer: int) -> GenerateRequest:
             available = usable - len(prompt.token_ids)
             # With a given seed, a prompt in a list is answered as it would be alone.
@@ -188,8 +194,8 @@ class Generation:
                 model_id=ask.model_id,
                 prompt_ids=prompt.token_ids,
                 max_new_tokens=min(ask.max_new_tokens or available, available),
-                stop_token_ids=() if exact_output else model.stop_token_ids,
-                sampling=Sampling(seed=answer_seed, **{**model.usual_sampling, **ask.sampling}),
+                stop_token_ids=() if exact_output else stop_token_ids,
+                sampling=Sampling(seed=answer_seed, **sampling),
                 grammar=prompt.grammar,
                 workload=workload,
                 is_open_ended=not exact_output and (not ask.max_new_tokens or ask.max_new_tokens >= available),
@@ -238,6 +244,8 @@ class Generation:
             prompt_ids=request.prompt_ids,
             tools=tools.definitions if tools else (),
             parallel_calls=tools is None or tools.parallel,
+            stop_token_ids=request.stop_token_ids,
+            continues=bool(self.ask.prompts),
         )
         self._answers.append(answer)
         started_at = loaded_at = trio.current_time()
@@ -250,7 +258,7 @@ class Generation:
                     event = await events.receive()
                     self.progress.note(event)
                     match event:
-                        case Generated():
+                        case Generated(node_ids=node_ids):
                             clock.token()
                             first_token_at = first_token_at or trio.current_time()
                             self._completion_tokens += 1

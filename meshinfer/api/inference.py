@@ -28,6 +28,7 @@ from meshinfer.api.openai_chat import adapt_chat
 from meshinfer.api.openai_completions import adapt_completion
 from meshinfer.api.openai_responses import ResponsesApi
 from meshinfer.api.recent_requests import RecentRequests, client_name
+from meshinfer.api.tokenising import TokenisingApi
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.config import Settings
 from meshinfer.serving.text.library import TextLibrary
@@ -52,7 +53,7 @@ ADAPTERS: Mapping[str, Adapter] = {
 
 
 class InferenceApi:
-    """The endpoints of `ADAPTERS`, OpenAI's Responses, which this node remembers, and POST /v1/cancel/{id}."""
+    """The endpoints of `ADAPTERS`, OpenAI's Responses, which this node remembers, tokenising, and POST /v1/cancel/{id}."""
 
     def __init__(
         self,
@@ -74,6 +75,7 @@ class InferenceApi:
         return [
             *generating,
             *self._responses.routes(),
+            *TokenisingApi(self._backend, self._settings, self._library).routes(),
             Route("/v1/cancel/{request_id}", self._cancel, methods=["POST"]),
         ]
 

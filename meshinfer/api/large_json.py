@@ -4,11 +4,13 @@ A parser in C keeps Python's global lock until it returns: 32 MiB take it 20 ms 
 small values. Meanwhile no other thread runs. Here structure is read in Python, which lets other threads run every few
 milliseconds, and only texts in C, in pieces. That is slower by a factor of 5 to 10.
 
-The results and the rules are those of `pydantic_core.from_json`: at most 200 levels, no NaN, no lone surrogates.
+The results and the rules are those of `pydantic_core.from_json`: at most 200 levels, no NaN. But a lone surrogate becomes
+U+FFFD: JavaScript and Java make one whenever they cut a text in the middle of an emoji.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Any
 
@@ -16,6 +18,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.sse import to_json
 from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps, pieces_of
+from meshinfer.serving.text.encoding import without_lone_surrogates
 
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
@@ -85,6 +88,14 @@ def _append(out: bytearray, value: Any) -> None:
         out += to_json(value)
 
 
+def _unescaped(piece: bytes | bytearray) -> str:
+    """A part of a JSON string as text. Surrogates, escaped or as bytes, are joined to pairs or replaced."""
+    try:
+        return from_json(b'"%b"' % piece) if b"\\" in piece else piece.decode()
+    except ValueError:
+        return without_lone_surrogates(json.loads(f'"{piece.decode(errors="surrogatepass")}"'))
+
+
 class _Parser:
     """Reads the bytes in place: one copy of 30 MB takes a slow machine 90 ms."""
 
@@ -138,8 +149,7 @@ class _Parser:
             assert match is not None, "it matches nothing too"
             if match.end() == self._at:
                 break
-            piece = match[0]
-            pieces.append(from_json(b'"%b"' % piece) if b"\\" in piece else piece.decode())
+            pieces.append(_unescaped(match[0]))
             self._at = match.end()
         if self._source[self._at : self._at + 1] != b'"':
             raise self._error("control character or end inside a string")

@@ -51,11 +51,13 @@ def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
     }
 
 
-def capabilities(template: str) -> list[str]:
+def capabilities(template: str, *, can_infill: bool = False) -> list[str]:
     """What a model with this chat template can do. An empty one belongs to a model that only continues texts."""
     found = ["completion"]
     if re.search(r"\btools\b", template):
         found.append("tools")
+    if can_infill:
+        found.append("insert")
     if _REASONS.search(template):
         found.append("thinking")
     return found

@@ -37,6 +37,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.serving.text.files import read_object
+from meshinfer.serving.text.infill import can_infill
 from meshinfer.serving.text.template_files import template_sources
 
 VERSION = "0.40.0"
@@ -122,7 +123,9 @@ class OllamaModelsApi:
         if model_id not in held:
             raise not_in_mesh(model_id, held)
         card = await self._backend.model_card(model_id)
-        template, tools = await trio.to_thread.run_sync(_templates, await self._backend.text_directory(model_id))
+        directory = await self._backend.text_directory(model_id)
+        template, tools = await trio.to_thread.run_sync(_templates, directory)
+        inserts = await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
         return JSONResponse(
             {
@@ -131,7 +134,7 @@ class OllamaModelsApi:
                 "template": template,
                 "details": details(card),
                 "model_info": model_info(card, context),
-                "capabilities": capabilities(template + tools),
+                "capabilities": capabilities(template + tools, can_infill=inserts),
                 "modified_at": timestamp(self._started),
             }
         )

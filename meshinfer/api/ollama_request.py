@@ -28,7 +28,6 @@ from meshinfer.api.request_fields import (
     TextContent,
     TokenLimit,
     Tolerant,
-    engine_top_p,
     join_parts,
     model_id_of,
     parsed_arguments,
@@ -36,6 +35,7 @@ from meshinfer.api.request_fields import (
     refuse_misspelt,
     without_nulls,
 )
+from meshinfer.api.sampling_options import SamplingOptions, is_sampling_option, supported_sampling, with_sampling
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter, shown
 
@@ -49,6 +49,9 @@ THINK_LEVELS = ("low", "medium", "high", "max")
 MAX_CONTEXT_BYTES = 4 * 1024 * 1024
 """Limit for the conversation in `context`, which is sent compressed."""
 
+_LIMIT_NAMES = ("max_tokens", "max_output_tokens", "max_completion_tokens", "n_predict")
+_OTHER_OPTIONS = ("stop", "num_predict", "num_ctx", *_LIMIT_NAMES)
+
 _UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _DURATION_PART = r"(\d{1,12}(?:\.\d{0,12})?)(ns|us|µs|ms|s|m|h)"
 _DURATION = re.compile(rf"[+-]?(?:{_DURATION_PART})+", re.ASCII)
@@ -56,20 +59,13 @@ _ALWAYS_SECONDS = 1e10
 """Three centuries, for negative durations."""
 
 
-class Options(Tolerant):
+class Options(Tolerant, SamplingOptions):
     """The options that a request may set. Those that tune Ollama's own engine are ignored."""
 
     num_predict: TokenLimit | None = None
     num_ctx: TokenLimit | None = None
     stop: StopStrings | None = None
-    seed: Annotated[Int, Field(ge=-(2**63), lt=2**63)] | None = None
-    temperature: Annotated[float, Field(ge=0, le=10)] | None = None
-    top_k: Annotated[Int, Field(ge=-1, lt=2**31)] | None = None
-    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
-    min_p: Annotated[float, Field(ge=0, le=1)] | None = None
     repeat_penalty: Annotated[float, Field(gt=0, le=10)] | None = None
-    presence_penalty: Annotated[float, Field(ge=-2, le=2)] | None = None
-    frequency_penalty: Annotated[float, Field(ge=-2, le=2)] | None = None
 
 
 class _CalledFunction(Tolerant):
@@ -127,6 +123,8 @@ class GenerateBody(OllamaBody):
 
     prompt: str = ""
     system: str = ""
+    suffix: str = ""
+    """The text after the answer, for models with fill-in-the-middle tokens."""
     raw: bool = False
     context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
 
@@ -171,17 +169,16 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
 
 def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     """Parse the body of `/api/generate`. Call this in a thread. Raises as `parse_chat` does."""
-    for name, why in (
-        ("suffix", "texts are only continued"),
-        ("template", "each model has its own; for another one, send the finished prompt with 'raw'"),
-    ):
-        if body.get(name):
-            raise UnsupportedParameter(name, f"'{name}' is not supported: {why}", do="leave it out")
+    if body.get("template"):
+        what = "'template' is not supported: each model has its own"
+        raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
     _refuse_images(body.get("images"), "images")
     parsed = _validated(GenerateBody, _supported(body, GenerateBody))
-    if not parsed.prompt:
+    if not (parsed.prompt or parsed.suffix):
         return _without_prompt(parsed)
     common = _common(parsed, None)
+    if parsed.suffix:  # as in Ollama, such a prompt has no system message and no earlier turns
+        return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,), suffix=parsed.suffix))
     if parsed.raw:
         for name in ("system", "context"):
             if getattr(parsed, name):
@@ -255,29 +252,21 @@ def _keep_alive_seconds(given: Any) -> float | None:
 def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     """A request with everything but the prompt."""
     options = body.options
-    given = {
-        "temperature": options.temperature,
-        "top_p": engine_top_p(options.top_p),
-        "top_k": None if options.top_k is None else max(options.top_k, 0),
-        "min_p": options.min_p,
-        "repetition_penalty": options.repeat_penalty,
-        "presence_penalty": options.presence_penalty,
-        "frequency_penalty": options.frequency_penalty,
-        "top_logprobs": body.top_logprobs if body.logprobs else None,
-    }
-    return GenerationInput(
+    given = {"repetition_penalty": options.repeat_penalty, "top_logprobs": body.top_logprobs if body.logprobs else None}
+    ask = GenerationInput(
         model_id=model_id_of(body.model),
         template_arguments=_reasoning(body.think),
         max_new_tokens=_positive(options.num_predict),
         context_tokens=_positive(options.num_ctx),
         stops=tuple(options.stop or ()),
-        seed=options.seed if options.seed is not None and options.seed >= 0 else None,
         sampling={**DEFAULT_SAMPLING, **without_nulls(given)},
         tools=tools,
         answer_format=_answer_format(body.format),
         keep_alive_seconds=_keep_alive_seconds(body.keep_alive),
         truncates=body.truncate,
     )
+    ask = with_sampling(ask, options)
+    return replace(ask, seed=None) if (options.seed or 0) < 0 else ask
 
 
 def _positive(tokens: int | None) -> int | None:
@@ -341,9 +330,15 @@ def _refuse_images(images: Any, param: str) -> None:
 def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, Any]:
     """The given fields and options."""
     given = without_nulls(body)
+    # Some clients put options beside the messages, where OpenAI has them.
+    beside = {name: given.pop(name) for name in list(given) if is_sampling_option(name) or name in _OTHER_OPTIONS}
     refuse_misspelt(given, model.model_fields)
-    if isinstance(options := given.get("options"), Mapping):
-        given["options"] = without_nulls(cast("Mapping[str, Any]", options))
+    if isinstance(options := given.get("options", {}), Mapping):
+        named = beside | without_nulls(cast("Mapping[str, Any]", options))
+        for name in _LIMIT_NAMES:
+            if name in named:
+                named.setdefault("num_predict", named.pop(name))
+        given["options"] = supported_sampling(named, Options.model_fields, "options")
         refuse_misspelt(given["options"], Options.model_fields, "options")
     return given
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
@@ -37,6 +37,8 @@ class CompletionBody(OpenAiBody):
     logprobs: Annotated[Int, Field(ge=0, le=20)] | None = None
     """Number of alternatives for each token."""
     echo: bool = False
+    suffix: str = ""
+    """The text after the completion, for models with fill-in-the-middle tokens."""
 
 
 class _CompletionRequest(CompletionBody):
@@ -45,7 +47,6 @@ class _CompletionRequest(CompletionBody):
     prompt: str | list[str] | list[int] | list[list[int]] | None
     best_of: int | None = None
     """Equal to `n`."""
-    suffix: Literal[""] | None = None
 
 
 @described(body=_CompletionRequest, answer=TextCompletion, media_types=(JSON, EVENTS))
@@ -70,8 +71,6 @@ def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, Generatio
     if "prompt" not in body:
         raise BadParameter("prompt", "'prompt' is missing", do="add it")
     served = supported_fields({name: value for name, value in body.items() if name != "prompt"})
-    if served.pop("suffix", ""):
-        raise UnsupportedParameter("suffix", "'suffix' is not supported: texts are only continued", do="leave it out")
     best_of = served.pop("best_of", None)
     try:
         parsed = CompletionBody.model_validate(served)
@@ -94,7 +93,9 @@ def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, Generatio
         many = f"'prompt' has {len(prompts)} entries, with {parsed.n} choices each"
         raise BadParameter("prompt", many, expected=f"at most {MAX_ANSWERS} answers in total")
     common = to_common_input(parsed, top_logprobs=parsed.logprobs)
-    return parsed, replace(common, prompts=prompts, echo=parsed.echo, max_new_tokens=_max_new_tokens(parsed))
+    return parsed, replace(
+        common, prompts=prompts, suffix=parsed.suffix, echo=parsed.echo, max_new_tokens=_max_new_tokens(parsed)
+    )
 
 
 def _max_new_tokens(body: CompletionBody) -> int | None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from meshinfer.api.errors import UnsupportedParameter
 from meshinfer.api.request_fields import without_nulls
+from meshinfer.api.sampling_options import IGNORED_DETAILS, REFUSED_UNLESS, SYNONYMS, supported_sampling
 
 # OpenAI's fields about end users, storage, caching, speed and price, and those of other servers that clients also send
 # to this one. By their definitions they do not change an answer.
@@ -23,9 +24,7 @@ IGNORED = frozenset(
         *("include_reasoning", "reasoning_format", "usage", "provider", "transforms", "route", "cache_control"),
         *("chat_id", "session_id", "conversation_id", "cache_salt", "tool_stream", "parse_tool_calls"),
         *("add_generation_prompt", "models", "backend_sampling", "n_keep", "n_discard"),
-        # Details of samplers that are refused unless they are off (NOT_SERVED).
-        *("mirostat_tau", "mirostat_eta", "dry_base", "dry_allowed_length", "dry_penalty_last_n"),
-        *("dry_sequence_breakers", "xtc_threshold", "dynatemp_exponent", "smoothing_curve", "negative_prompt"),
+        *IGNORED_DETAILS,
     )
 )
 
@@ -37,42 +36,11 @@ NOT_SERVED: Mapping[str, tuple[Any, ...]] = {
     "web_search_options": (),
     "moderation": (),
     # Settings of vLLM, llama.cpp and others. Some clients send each of them, with the value that switches it off.
-    "ignore_eos": (False,),
-    "min_tokens": (0,),
-    "stop_token_ids": ([],),
+    **REFUSED_UNLESS,
     "skip_special_tokens": (True,),
     "spaces_between_special_tokens": (True,),
     "include_stop_str_in_output": (False,),
     "return_token_ids": (False,),
-    "use_beam_search": (False,),
-    "early_stopping": (False,),
-    "length_penalty": (1,),
-    "num_beams": (1,),
-    "do_sample": (True,),
-    "typical_p": (1,),
-    "typical": (1,),
-    "typ_p": (1,),
-    "top_a": (0,),
-    "top_n_sigma": (-1, 0),
-    "nsigma": (0,),
-    "epsilon_cutoff": (0,),
-    "eta_cutoff": (0,),
-    "penalty_alpha": (0,),
-    "smoothing_factor": (0,),
-    "guidance_scale": (1,),
-    "tfs": (1,),
-    "tfs_z": (1,),
-    "mirostat": (0,),
-    "mirostat_mode": (0,),
-    "dry_multiplier": (0,),
-    "xtc_probability": (0,),
-    "dynatemp_range": (0,),
-    "repeat_last_n": (-1,),
-    "repetition_penalty_range": (-1,),
-    "bad_words": ([],),
-    "banned_strings": ([],),
-    "custom_token_bans": ("",),
-    "ban_eos_token": (False,),
     "n_probs": (0,),
     "t_max_predict_ms": (0, -1),
     "lora": ([],),
@@ -83,16 +51,11 @@ NOT_SERVED: Mapping[str, tuple[Any, ...]] = {
 
 # Other servers' names of supported fields.
 OTHER_NAMES: Mapping[str, str] = {
-    "repeat_penalty": "repetition_penalty",
+    **SYNONYMS,
     "n_predict": "max_tokens",
     "max_new_tokens": "max_tokens",
     "stopping_strings": "stop",
-    "random_seed": "seed",
 }
-
-# How many of the latest tokens the penalties count. Without penalties that does not matter.
-_PENALTY_RANGES = ("repeat_last_n", "repetition_penalty_range")
-_PENALTIES_OFF: Mapping[str, float] = {"repetition_penalty": 1, "presence_penalty": 0, "frequency_penalty": 0}
 
 _REASONS: Mapping[str, str] = {
     "modalities": "answers are text only",
@@ -100,7 +63,6 @@ _REASONS: Mapping[str, str] = {
     "verbosity": "models here have no such setting",
     "web_search_options": "models here do not search the web",
     "moderation": "nothing here moderates texts",
-    **dict.fromkeys(("repeat_last_n", "repetition_penalty_range"), "penalties count the whole text"),
 }
 
 
@@ -110,13 +72,11 @@ def supported_fields(body: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         UnsupportedParameter: a field asks for something that is not supported.
     """
-    given = without_nulls(body)
+    given = supported_sampling(body, ("n", "best_of", "grammar"))
     for other, name in OTHER_NAMES.items():
         if other in given:
             value = given.pop(other)
             given.setdefault(name, value)
-    if all(given.get(name, off) == off for name, off in _PENALTIES_OFF.items()):
-        given = {name: value for name, value in given.items() if name not in _PENALTY_RANGES}
     for name, harmless in NOT_SERVED.items():
         if name in given and given[name] not in harmless:
             why = _REASONS.get(name, "answers here are made without it")

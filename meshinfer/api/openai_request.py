@@ -5,30 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any, cast
 
-from pydantic import BeforeValidator, Field
-from pydantic_core import PydanticKnownError
+from pydantic import Field
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.guided_fields import GuidedFields
 from meshinfer.api.openai_fields import IGNORED, NOT_SERVED, OTHER_NAMES
-from meshinfer.api.request_fields import Int, StopStrings, Strict, TokenLimit, also_accepting, engine_top_p, model_id_of
+from meshinfer.api.request_fields import Int, StopStrings, Strict, TokenLimit, also_accepting, model_id_of
+from meshinfer.api.sampling_options import MAX_BIASES as MAX_BIASES  # noqa: PLC0414 - a public name of this module
+from meshinfer.api.sampling_options import SamplingOptions, with_sampling
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import what_is
 
 # OpenAI's limit. Each choice is a separate session.
 MAX_CHOICES = 128
-
-
-MAX_BIASES = 1024
-
-
-def _few_biases(biases: Any) -> Any:
-    """Refuse too many before each is checked: the errors of 500,000 wrong ones would stop all other threads for 2 s."""
-    if isinstance(biases, dict) and len(biases) > MAX_BIASES:
-        sizes = {"field_type": "Dictionary", "max_length": MAX_BIASES, "actual_length": len(biases)}
-        raise PydanticKnownError("too_long", sizes)
-    return biases
 
 
 class _StreamOptions(Strict):
@@ -39,7 +29,7 @@ class _StreamOptions(Strict):
     """vLLM's wish for usage in every chunk. The last one has it."""
 
 
-class OpenAiBody(GuidedFields):
+class OpenAiBody(GuidedFields, SamplingOptions):
     """The supported fields that both request bodies have."""
 
     model_config = also_accepting(IGNORED, NOT_SERVED, OTHER_NAMES)
@@ -47,22 +37,6 @@ class OpenAiBody(GuidedFields):
     model: Annotated[str, Field(min_length=1, max_length=256)]
     max_tokens: TokenLimit | None = None
     max_completion_tokens: TokenLimit | None = None
-    temperature: Annotated[float, Field(ge=0, le=10)] | None = None
-    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
-    top_k: Annotated[Int, Field(ge=-1, lt=2**31)] | None = None
-    min_p: Annotated[float, Field(ge=0, le=1)] | None = None
-    presence_penalty: Annotated[float, Field(ge=-2, le=2)] | None = None
-    frequency_penalty: Annotated[float, Field(ge=-2, le=2)] | None = None
-    repetition_penalty: Annotated[float, Field(gt=0, le=10)] | None = None
-    logit_bias: (
-        Annotated[
-            dict[str, Annotated[float, Field(ge=-100, le=100)]],
-            Field(max_length=MAX_BIASES),
-            BeforeValidator(_few_biases),
-        ]
-        | None
-    ) = None
-    seed: Annotated[Int, Field(ge=-(2**63), lt=2**64)] | None = None
     stop: StopStrings | None = None
     n: Annotated[Int, Field(ge=1, le=MAX_CHOICES)] = 1
     response_format: dict[str, Any] | None = None
@@ -89,26 +63,14 @@ def to_common_input(body: OpenAiBody, *, top_logprobs: int | None) -> Generation
         UnknownModel: this is not a valid model name.
         BadParameter: a `logit_bias` key is not a token id, or `response_format` is malformed.
     """
-    given = {
-        "temperature": body.temperature,
-        "top_p": engine_top_p(body.top_p),
-        "top_k": None if body.top_k is None else max(body.top_k, 0),  # -1 and 0: off
-        "min_p": body.min_p,
-        "presence_penalty": body.presence_penalty,
-        "frequency_penalty": body.frequency_penalty,
-        "repetition_penalty": body.repetition_penalty,
-        "logit_bias": _logit_bias(body.logit_bias),
-        "top_logprobs": top_logprobs,
-    }
-    return GenerationInput(
+    ask = GenerationInput(
         model_id=model_id_of(body.model),
         choices=body.n,
         stops=tuple(body.stop or ()),
-        # The engine only accepts seeds from 0 on.
-        seed=None if body.seed is None else body.seed % 2**64,
-        sampling={name: value for name, value in given.items() if value is not None},
+        sampling={} if top_logprobs is None else {"top_logprobs": top_logprobs},
         answer_format=answer_format_of(body.response_format, "response_format") or body.guided_format,
     )
+    return with_sampling(ask, body)
 
 
 def answer_format_of(given: Mapping[str, Any] | None, param: str) -> AnswerFormat | None:
@@ -132,12 +94,3 @@ def answer_format_of(given: Mapping[str, Any] | None, param: str) -> AnswerForma
         raise BadParameter(where, what_is(where, schema), expected="a JSON schema")
     is_strict = cast("dict[str, Any]", inner if is_nested else given).get("strict") is True
     return AnswerFormat("json_schema", to_json(cast("dict[str, Any]", schema)).decode(), is_strict=is_strict)
-
-
-def _logit_bias(biases: Mapping[str, float] | None) -> tuple[tuple[int, float], ...] | None:
-    if biases is None:
-        return None
-    for key in biases:
-        if not (key.isascii() and key.isdigit() and len(key) < 10):
-            raise BadParameter("logit_bias", f"'logit_bias' has the key {key[:32]!r}", expected="token ids")
-    return tuple((int(key), value) for key, value in biases.items())

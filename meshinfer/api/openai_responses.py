@@ -25,18 +25,18 @@ from meshinfer.api.openai_request import answer_format_of
 from meshinfer.api.openai_tools import MAX_TOOLS
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
+    StopStrings,
     TokenLimit,
     Tolerant,
-    engine_top_p,
     model_id_of,
     reasoning_arguments,
     refuse_misspelt,
-    without_nulls,
 )
 from meshinfer.api.responses_items import Item, items_of, template_messages
 from meshinfer.api.responses_memory import Remembered, ResponseMemory
 from meshinfer.api.responses_output import ResponsesDialect
 from meshinfer.api.responses_tools import callable_tools, offered_tools
+from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter
 
@@ -76,7 +76,7 @@ class _Text(Tolerant):
 _INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "object"}}, {"type": "null"}]}
 
 
-class ResponsesBody(Tolerant):
+class ResponsesBody(Tolerant, SamplingOptions):
     """The supported fields of the request body. Items and tools are checked when they are converted."""
 
     model: Annotated[str, Field(min_length=1, max_length=256)]
@@ -84,8 +84,7 @@ class ResponsesBody(Tolerant):
     instructions: str | None = None
     previous_response_id: str | None = None
     max_output_tokens: TokenLimit | None = None
-    temperature: Annotated[float, Field(ge=0, le=10)] | None = None
-    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
+    stop: StopStrings | None = None
     tools: Annotated[list[Any], Field(max_length=MAX_TOOLS)] | None = None
     tool_choice: Any = "auto"
     parallel_tool_calls: bool = True
@@ -97,10 +96,6 @@ class ResponsesBody(Tolerant):
     """`auto` drops the oldest items of a conversation that does not fit."""
     metadata: dict[str, Any] | None = None
 
-    @property
-    def sampling(self) -> dict[str, Any]:
-        return without_nulls({"temperature": self.temperature, "top_p": engine_top_p(self.top_p)})
-
 
 def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
     """Parse the request body.
@@ -108,7 +103,7 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
     Raises:
         BadParameter: a field is wrong or unsupported. The error names the first one.
     """
-    given = without_nulls(body)
+    given = supported_sampling(body, ResponsesBody.model_fields)
     for name, (harmless, reason) in _NOT_SERVED.items():
         if name in given and given[name] not in harmless:
             raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
@@ -152,7 +147,7 @@ class ResponsesApi:
             template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
             # Clients also send 0 for "no limit".
             max_new_tokens=limit if (limit := parsed.max_output_tokens) and limit > 0 else None,
-            sampling=parsed.sampling,
+            stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
             answer_format=answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
@@ -172,7 +167,7 @@ class ResponsesApi:
             offered=offered,
             keep=keep,
         )
-        return asked, dialect
+        return with_sampling(asked, parsed), dialect
 
     @described(answer=OpenAiResponse)
     async def _get(self, request: Request) -> Response:

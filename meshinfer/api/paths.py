@@ -8,6 +8,7 @@ Base URLs are typed by hand and joined to paths by clients, so the same route is
 | `/v1/v1/chat/completions`, since both had the `/v1`    | `/v1/chat/completions` |
 | `/chat/completions`, since neither had it              | `/v1/chat/completions` |
 | `/v1/api/chat`, `/api/api/chat`                        | `/api/chat`            |
+| `/v1/tokenize`, since the base URL had the `/v1`       | `/tokenize`            |
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ def corrected(path: str) -> str:
     while len(parts) > 1 and _PREFIXES.issuperset(parts[:2]):
         parts.pop(0)
     clean = "/" + "/".join(parts)
+    if clean in ("/v1/tokenize", "/v1/detokenize"):
+        return clean.removeprefix("/v1")
     return f"/v1{clean}" if clean in _WITHOUT_VERSION else clean
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from meshinfer.api.answer_grammars import grammar_for
 from meshinfer.api.dialect import GenerationInput
-from meshinfer.api.errors import BadParameter
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.exact_prompt import exact_prompt_ids
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
@@ -40,11 +40,14 @@ def tokenised_prompts(
     Raises:
         BadInput: `ask` is a conversation, and the model has no chat template or its template rejects it; or the format of
             the answer cannot be compiled.
-        BadParameter: a given token id is not in the vocabulary.
+        BadParameter: a given token id is not in the vocabulary, or the model has no tokens for a suffix.
         PromptTooLong: a prompt certainly has more than `most_tokens`.
     """
     if ask.exact_prompt is not None:
         return (Prompt(exact_prompt_ids(ask.exact_prompt, model, vocab_size, seed)),)
+    if ask.suffix:
+        prompts = [_to_fill(prefix, ask, model, most_tokens) for prefix in ask.prompts]
+        return tuple(_with_grammar(prompt, ask, model, is_chat=False) for prompt in prompts)
     if ask.prompts:
         prompts = [_to_continue(prompt, ask.echo, model, vocab_size, most_tokens) for prompt in ask.prompts]
         return tuple(_with_grammar(prompt, ask, model, is_chat=False) for prompt in prompts)
@@ -78,6 +81,19 @@ def plain_text(messages: Messages) -> str:
 
 def _with_grammar(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
     return replace(prompt, grammar=grammar_for(ask, model, prompt.token_ids, is_chat=is_chat))
+
+
+def _to_fill(prefix: str | tuple[int, ...], ask: GenerationInput, model: TextSide, most_tokens: int) -> Prompt:
+    if not model.infill_stop_ids:
+        raise UnsupportedParameter(
+            "suffix",
+            # Editors look for Ollama's words "does not support insert".
+            f"{ask.model_id} does not support insert: it has no fill-in-the-middle tokens for 'suffix'",
+            do="leave it out, or use a code model such as Qwen2.5-Coder",
+        )
+    if not isinstance(prefix, str):
+        raise BadParameter("prompt", "'prompt' has token ids", expected="a text, because there is a 'suffix'")
+    return Prompt(model.encode_infill(prefix, ask.suffix, most_tokens=most_tokens), prefix if ask.echo else "")
 
 
 def _to_continue(

@@ -51,7 +51,10 @@ def fit_conversation(
     Raises:
         PromptTooLong: `render` raises it even for the messages that always stay.
     """
-    rendered = cache(lambda count: render(without_oldest(messages, count)))
+
+    @cache
+    def rendered(count: int) -> tuple[int, ...]:
+        return render(without_oldest(messages, count))
 
     @cache
     def tokens(count: int) -> float:

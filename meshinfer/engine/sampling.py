@@ -5,9 +5,10 @@ depend on the other rows of the batch or on the state of a random generator. So 
 continues with the same tokens. Random numbers come from MLX's counter-based generator with a key made from (seed, i),
 and are the same on every device.
 
-The order is that of most servers: logit bias and penalties; then the likeliest token if the temperature is 0, else
-temperature, top-k, top-p, min-p and a random choice. The repetition penalty counts prompt and answer, presence and
-frequency penalties only the answer. Log-probabilities are those after bias and penalties and before the temperature.
+The order is that of most servers: logit bias, penalties and DRY; then temperature, top-n-sigma, top-k, typical, top-p,
+min-p, XTC (`sampling_filters`) and a random choice, or the likeliest token if the temperature is 0. The repetition penalty
+and DRY count prompt and answer, presence and frequency penalties only the answer. Log-probabilities are those after bias
+and penalties and before the temperature.
 If the answer has to match a grammar, only the allowed tokens take part in the choice;
 log-probabilities stay those of all tokens.
 
@@ -25,10 +26,10 @@ from typing import Any
 
 import mlx.core as mx
 import numpy as np
-import numpy.typing as npt
 from mlx_lm.sample_utils import make_logits_processors
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.sampling_filters import Row, latest, token_flags, weigh, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
 _TOP_P_GREEDY = 1e-6
@@ -40,7 +41,6 @@ _WHOLE_HISTORY = 2**30
 """Context for penalties. mlx-lm's default is 20 tokens."""
 
 Processor = Callable[[Any, mx.array], mx.array]
-Row = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,8 @@ class SampleInput:
     """Number of prompt tokens in `seen`."""
     allowed: bytes | None = None
     """One bit for each token id, lowest first: whether a grammar allows it here. None: every token is allowed."""
+    stop_token_ids: Sequence[int] = ()
+    """They are not sampled before `Sampling.min_tokens`."""
 
     @property
     def is_greedy(self) -> bool:
@@ -65,7 +67,14 @@ class SampleInput:
     def is_plain(self) -> bool:
         """Whether the result is the likeliest token of the unchanged logits. Such rows are sampled in one operation."""
         changes = self.wants_logprobs or self.allowed is not None or not _processors_of(self.sampling).are_none
-        return self.is_greedy and not changes
+        others = self.sampling.dry_multiplier or self.may_exclude_likeliest or self.index < self.sampling.min_tokens
+        return self.is_greedy and not changes and not others
+
+    @property
+    def may_exclude_likeliest(self) -> bool:
+        """Whether the filters matter in greedy decoding too."""
+        sampling = self.sampling
+        return (sampling.typical_p < 1 or sampling.xtc_probability > 0) and sampling.top_p >= _TOP_P_GREEDY
 
     @property
     def wants_logprobs(self) -> bool:
@@ -97,7 +106,7 @@ def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
 def needs_history(sampling: Sampling) -> bool:
     """Whether penalties need the earlier tokens in `SampleInput.seen`."""
     processors = _processors_of(sampling)
-    return bool(processors.on_all or processors.on_answer)
+    return bool(processors.on_all or processors.on_answer or sampling.dry_multiplier)
 
 
 def sample_tokens(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
@@ -139,8 +148,7 @@ def sample_tokens(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: i
         rows = [np.asarray(row) for row in changed]
         # With a NaN or an infinity (float16 overflow), the result would be an arbitrary token.
         broken = [index for index, row in enumerate(rows) if not np.isfinite(row.max())]
-        picked = [] if broken else zip(inputs, rows, noises, strict=True)
-        samples = [_with_logprobs(each, _pick(each, row, np.asarray(noise)), row) for each, row, noise in picked]
+        samples = [] if broken else list(map(_sample, inputs, rows, noises))
     if broken or any(not 0 <= result.token_id < size for result in samples):
         raise MeshinferError(
             f"the logits of rows {broken} are not numbers",
@@ -197,8 +205,9 @@ def _changed(given: SampleInput, logits: mx.array) -> mx.array:
     """One row after bias and penalties, lazily."""
     processors = _processors_of(given.sampling)
     row = _processed(processors.bias, (), logits[None].astype(mx.float32))
-    row = _processed(processors.on_all, given.seen, row)
-    return _processed(processors.on_answer, given.seen[given.prompt_tokens :], row)[0]
+    window = given.sampling.penalty_last_n
+    row = _processed(processors.on_all, latest(given.seen, window), row)
+    return _processed(processors.on_answer, latest(given.seen[given.prompt_tokens :], window), row)[0]
 
 
 def _processed(processors: Sequence[Processor], history: Sequence[int], row: mx.array) -> mx.array:
@@ -218,36 +227,36 @@ def _blocks(size: int) -> int:
     return -(-size // _BLOCK)
 
 
-def _pick(given: SampleInput, row: Row, noise: Row) -> int:
+def _sample(given: SampleInput, row: Row, noise: mx.array) -> Sample:
+    row = with_dry_penalty(given.sampling, given.seen, row)
+    return _with_logprobs(given, _pick(given, _candidates(given, row), np.asarray(noise)), row)
+
+
+def _candidates(given: SampleInput, row: Row) -> Row:
+    """The logits, with minus infinity for tokens that may not come here."""
     if given.allowed is not None:
-        flags = np.unpackbits(np.frombuffer(given.allowed, np.uint8), count=len(row), bitorder="little")
-        row = np.where(flags, row, np.float32(-np.inf))  # a token without a bit is not allowed
-    if given.is_greedy:
+        row = np.where(token_flags(given.allowed, len(row)), row, np.float32(-np.inf))
+    if given.index < given.sampling.min_tokens:
+        going_on = row.copy()
+        going_on[[token for token in given.stop_token_ids if token < len(row)]] = -np.inf
+        if np.isfinite(going_on.max()):  # a complete grammar allows only stop tokens
+            return going_on
+    return row
+
+
+def _pick(given: SampleInput, row: Row, noise: Row) -> int:
+    if given.is_greedy and not given.may_exclude_likeliest:
         return int(row.argmax())
     weights = np.zeros((_blocks(len(row)), _BLOCK), np.float32)
-    _weigh(given.sampling, row, weights.reshape(-1)[: len(row)])
+    weigh(given.sampling, given.index, row, weights.reshape(-1)[: len(row)])
+    if given.is_greedy:
+        return int(weights.argmax())
     # Of values w/e with exponential random numbers e, each is the largest with a probability proportional to its w.
     # Unlike the inverse of the cumulative distribution, this gives the same token on devices whose logits differ in the
     # last bits.
     exponential = -np.log(np.maximum(noise, np.finfo(np.float32).tiny))
     block = int((weights.sum(axis=1) / exponential[:-_BLOCK]).argmax())
     return block * _BLOCK + int((weights[block] / exponential[-_BLOCK:]).argmax())
-
-
-def _weigh(settings: Sampling, row: Row, weights: Row) -> None:
-    """Write each token's probability relative to the likeliest one into `weights`; 0 for excluded tokens."""
-    with np.errstate(over="ignore"):  # at a temperature near 0 the quotient may be minus infinity, which is right
-        np.exp((row - row.max()) / np.float32(max(settings.temperature, 1e-30)), out=weights)
-    if 0 < settings.top_k < len(row):
-        weights[weights < np.partition(weights, -settings.top_k)[-settings.top_k]] = 0
-    if settings.top_p < 1:
-        total = float(weights.sum())
-        # Sorting all tokens would take 5 ms. Those below this limit have less than 1 - top_p together.
-        likely = np.sort(weights[weights > (1 - settings.top_p) * total / len(row)])[::-1]
-        last = int(np.searchsorted(np.cumsum(likely), settings.top_p * total))
-        weights[weights < likely[min(last, len(likely) - 1)]] = 0
-    if settings.min_p > 0:
-        weights[weights < settings.min_p] = 0
 
 
 def _with_logprobs(given: SampleInput, token: int, row: Row) -> Sample:

@@ -183,7 +183,8 @@ class LastStage:
             if self._grammars is None:
                 raise Refused("this runner cannot make an answer follow a format")
             allowed = self._grammars.allowed(row.key, row.index)
-        return SampleInput(start.sampling, row.index, row.seen, start.prompt_tokens - start.emitted, allowed)
+        prompt_tokens = start.prompt_tokens - start.emitted
+        return SampleInput(start.sampling, row.index, row.seen, prompt_tokens, allowed, start.stop_token_ids)
 
     def _fail(self, key: Key, error: MeshinferError) -> None:
         origin, session_id = key

@@ -85,6 +85,7 @@ class FakeBackend:
         """Nodes that are not alive."""
         self.context_tokens: int | None = None
         """The longest conversation that the mesh's memory holds; None: the model's limit."""
+        self.remembered: list[Place] = []
         self.warned: list[Warned] = []
         self.keep_alive: dict[ModelId, float] = {}
         """For how long clients want idle models to stay, in seconds."""
@@ -250,6 +251,10 @@ class FakeBackend:
         self._instances[instance_id] = Instance(instance_id, 1, placement, "ready", 1.0, reports)
         return self._instances[instance_id]
 
+    async def remember(self, place: Place) -> None:
+        await trio.lowlevel.checkpoint()
+        self.remembered.append(place)
+
     async def delete(self, instance_id: InstanceId) -> Deleted:
         await trio.lowlevel.checkpoint()
         instance = self._instances.pop(instance_id, None)
@@ -350,9 +355,9 @@ class FakeBackend:
         wanted = request.sampling.top_logprobs
         cached_tokens = 0 if index else self.script.cached_tokens
         if wanted < 0:
-            return Generated(index, token_id, cached_tokens=cached_tokens)
+            return Generated(index, token_id, cached_tokens=cached_tokens, node_ids=NODE_IDS)
         others = tuple((position, -float(position + 1)) for position in range(wanted))
-        return Generated(index, token_id, -0.25 * (1 + index % 4), others, cached_tokens)
+        return Generated(index, token_id, -0.25 * (1 + index % 4), others, cached_tokens, node_ids=NODE_IDS)
 
 
 def _random_number(prompt_ids: tuple[int, ...], seed: int, position: int) -> int:

@@ -54,7 +54,7 @@ class FrameKind(IntEnum):
 
 
 MAX_CONTROL_BYTES = {
-    FrameKind.STEP: 4 << 20,  # 256 new sessions with 1024 logit biases each are 3.5 MB
+    FrameKind.STEP: 24 << 20,  # 256 new sessions with 1024 logit biases and DRY's breakers each are 21 MB
     FrameKind.ANSWER: 1 << 20,  # 4096 rows of a session number, a token id and a finish reason
     FrameKind.RECORD: 24 << 20,  # records.MAX_RECORD_BYTES: a prompt of 2²² tokens
     FrameKind.RING: 8,

@@ -29,6 +29,9 @@ Position = Annotated[int, between(0, 2**31 - 1)]
 MAX_GRAMMAR_CHARS = 2**20
 """Limit for a grammar. Those of users are shorter (`serving.text.grammar`); calls of many tools add to them."""
 
+MAX_BREAKER_BYTES = 2**16
+"""One bit for each of 524,288 tokens, twice the largest published vocabulary."""
+
 LOWEST_LOGPROB = -9999.0
 """Stands for −∞, which JSON cannot express. The OpenAI API uses the same value, and no possible token is that unlikely."""
 Logprob = Annotated[float, between(LOWEST_LOGPROB, 1)]
@@ -53,6 +56,23 @@ class Sampling:
     logit_bias: Annotated[tuple[tuple[TokenId, Annotated[float, between(-100, 100)]], ...], sized(0, 1024)] = ()
     top_logprobs: Annotated[int, between(-1, 20)] = -1
     """−1: return no log-probabilities. 0: for the sampled token. n: for the n most likely tokens as well."""
+    penalty_last_n: Annotated[int, between(-1, 2**31 - 1)] = -1
+    """How many of the latest tokens the presence, frequency and repetition penalties count. −1: all."""
+    typical_p: Annotated[float, between(0, 1)] = 1.0
+    top_n_sigma: Annotated[float, between(0, 100)] = 0.0
+    """0: off."""
+    xtc_probability: Annotated[float, between(0, 1)] = 0.0
+    xtc_threshold: Annotated[float, between(0, 1)] = 0.1
+    dry_multiplier: Annotated[float, between(0, 100)] = 0.0
+    """0: off."""
+    dry_base: Annotated[float, between(1, 10)] = 1.75
+    dry_allowed_length: Annotated[int, between(0, 1024)] = 2
+    dry_last_n: Annotated[int, between(-1, 2**31 - 1)] = -1
+    """How many of the latest tokens DRY searches. −1: all."""
+    dry_breakers: Annotated[bytes, sized(0, MAX_BREAKER_BYTES)] = b""
+    """One bit for each token id, lowest first: whether it ends a repetition. Thousands of tokens do."""
+    min_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
+    """No stop token is sampled before this index."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,13 @@ samplings = st.builds(
     repetition_penalty=st.sampled_from([0.0, 0.5, 1.0, 1.3]),
     logit_bias=st.sampled_from([(), ((7, 5.0),), ((0, -100.0), (SIZE - 1, 2.5))]),
     top_logprobs=st.sampled_from([-1, 0, 3, 20]),
+    penalty_last_n=st.sampled_from([-1, 0, 3]),
+    typical_p=st.sampled_from([0.0, 0.5, 1.0]),
+    top_n_sigma=st.sampled_from([0.0, 0.1, 2.0]),
+    xtc_probability=st.sampled_from([0.0, 0.5, 1.0]),
+    xtc_threshold=st.sampled_from([0.0, 0.1, 1.0]),
+    dry_multiplier=st.sampled_from([0.0, 0.8]),
+    dry_allowed_length=st.sampled_from([0, 2]),
 )
 inputs = st.builds(SampleInput, samplings, st.integers(0, 10_000), st.just(HISTORY), st.integers(0, len(HISTORY)))
 

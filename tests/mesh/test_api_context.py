@@ -70,8 +70,8 @@ async def test_the_context_of_generate_loses_its_oldest_turns(tmp_path: Path):
 
 
 async def test_chat_completions_drop_turns_on_request_and_name_their_nodes(tmp_path: Path):
-    body = {"model": MODEL, "messages": LONG, "truncation": "auto"}
-    async with running(tmp_path) as server:
+    body = {"model": MODEL, "messages": LONG, "truncation": "auto", "stop": "."}
+    async with running(tmp_path, backend=FakeBackend(tmp_path, script=Script("hi. there"))) as server:
         whole = (await server.http("POST", "/v1/chat/completions", json=body)).json()
         streamed = {**body, "stream": True, "stream_options": {"include_usage": True}}
         chunks = events(await server.http("POST", "/v1/chat/completions", json=streamed))

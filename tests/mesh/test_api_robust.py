@@ -41,7 +41,7 @@ async def _still_serves(server: Server) -> bool:
         b'"text"',
         b"[" * 1_000_000,
         b'{"a":' * 100_000,
-        b'{"model": "\\ud800"}',
+        b'{"model": "\xff"}',
         b'{"temperature": NaN}',
         b'{"seed": ' + b"9" * 10_000 + b"}",
         b"model=fake/tiny",

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from typing import Any
 
 import pytest
-from hypothesis import example, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from pydantic_core import from_json
 
@@ -44,8 +45,6 @@ def _read(parse: Any, data: bytes) -> Any:
 
 
 @given(data=st.text(alphabet='[]{}":,\\u0dD8e1-.+ \ntruefalsn', max_size=12).map(str.encode) | st.binary(max_size=6))
-@example(b'"\\ud800"')
-@example(b'"\\ud800\\ud800"')
 @example(b"[1,]")
 @example(b"01")
 @example(b"-")
@@ -58,8 +57,23 @@ def _read(parse: Any, data: bytes) -> Any:
 @example(b'"\\x"')
 @example(b'"\x7f\n"')
 def test_the_same_input_is_invalid(data: bytes):
+    assume(not re.search(rb"\\u[dD]8|\xed", data))
     found, expected = _read(parse_in_steps, data), _read(lambda data: from_json(data, allow_inf_nan=False), data)
     assert found == expected or (math.inf in (found, expected))
+
+
+@pytest.mark.parametrize(
+    ("data", "text"),
+    [
+        (rb"a\ud83d", "a\ufffd"),
+        (rb"\ude00\n\ud83d\ud83d\ude00b", "\ufffd\n\ufffd😀b"),
+        (rb"\\ud83d\ud83d", "\\ud83d\ufffd"),
+        (b"a\xed\xa0\xbd b", "a\ufffd b"),
+        (b"\xed\xa0\xbd\xed\xb8\x80", "😀"),
+    ],
+)
+def test_lone_surrogates_are_replaced(data: bytes, text: str):
+    assert parse_in_steps(b'{"%b": "%b"}' % (data, data)) == {text: text}
 
 
 def test_too_many_values_are_refused(monkeypatch: pytest.MonkeyPatch):

@@ -46,7 +46,7 @@ def test_defaults_are_those_of_ollama():
 
 
 def test_what_ollama_ignores_is_ignored():
-    every = {**ollama.Options().model_dump(), "num_gpu": 1, "mirostat": 1, "num_keep": 4, "newer_option": True}
+    every = {**ollama.Options().model_dump(), "num_gpu": 1, "mirostat": 0, "num_keep": 4, "newer_option": True}
     extra = {"options": every, "truncate": True, "shift": True, "keep_alive": "5m", "template": None}
     assert parse_chat({**CHAT, **extra}) == parse_chat({**CHAT, "keep_alive": "5m"})
 
@@ -130,7 +130,7 @@ def test_generate_renders_a_conversation_unless_the_prompt_is_raw():
 @pytest.mark.parametrize(
     ("wrong", "param", "is_unsupported"),
     [
-        ({"suffix": "end"}, "suffix", True),
+        ({"options": {"mirostat": 2}}, "options.mirostat", True),
         ({"template": "{{ .Prompt }}"}, "template", True),
         ({"images": ["aGk="]}, "images", True),
         ({"options": {"temprature": 0}}, "options.temprature", True),

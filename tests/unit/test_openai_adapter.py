@@ -222,7 +222,7 @@ def test_format_of_an_answer(given: dict[str, Any], expected: AnswerFormat):
         ({"tools": [{"type": "custom", "custom": {"name": "f"}}]}, "tools.0.type"),
         ({"verbosity": "low"}, "verbosity"),
         ({"mirostat": 2, "mirostat_tau": 5}, "mirostat"),
-        ({"repeat_penalty": 1.1, "repeat_last_n": 64}, "repeat_last_n"),
+        ({"repeat_penalty": 1.1, "penalize_nl": False}, "penalize_nl"),
         ({"temprature": 1}, "temprature"),
         ({"stream": True, "stream_options": {"usage": True}}, "stream_options.usage"),
         ({"messages": [{"role": "assistant", "tool_call": []}]}, "messages.0.tool_call"),

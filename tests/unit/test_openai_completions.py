@@ -44,7 +44,7 @@ def test_length_of_an_answer(limit: dict[str, int], new_tokens: int | None):
 
 def test_every_field_of_the_openai_package_is_known():
     fields = {"stream", *completion_create_params.CompletionCreateParamsBase.__annotations__}
-    assert fields - {*CompletionBody.model_fields, *IGNORED, *NOT_SERVED} == {"prompt", "suffix", "best_of"}
+    assert fields - {*CompletionBody.model_fields, *IGNORED, *NOT_SERVED} == {"prompt", "best_of"}
 
 
 def test_parameters_without_effect_are_accepted():
@@ -57,7 +57,7 @@ def test_parameters_without_effect_are_accepted():
 @pytest.mark.parametrize(
     ("wrong", "param", "is_unsupported"),
     [
-        ({"suffix": "end"}, "suffix", True),
+        ({"suffix": 5}, "suffix", False),
         ({"best_of": 2}, "best_of", True),
         ({"echo": True, "logprobs": 0}, "echo", True),
         ({"messages": []}, "messages", True),

@@ -51,6 +51,8 @@ class TextAnswer:
         prompt_ids: Sequence[int] = (),
         tools: Definitions = (),
         parallel_calls: bool = True,
+        stop_token_ids: Sequence[int] = (),
+        continues: bool = False,
     ) -> None:
         """See the arguments of `api.dialect.Tools`.
 
@@ -61,13 +63,15 @@ class TextAnswer:
             prompt_ids: the prompt, which may end inside reasoning.
             tools: the functions that the model may call.
             parallel_calls: the answer goes on after a call.
+            stop_token_ids: tokens that end this answer besides the model's own.
+            continues: the answer continues a text, so a space at its start counts.
         """
         self._model = model
         self._parts = _parts(model, prompt_ids, tools) if channels else MarkedParts(Markers())
         self._parallel_calls = parallel_calls
-        self._detokeniser = model.detokeniser()
+        self._detokeniser = model.detokeniser(continues=continues)
         self._scanner = StopScanner(stops)
-        self._stop_token_ids = frozenset(model.stop_token_ids)
+        self._stop_token_ids = frozenset((*model.stop_token_ids, *stop_token_ids))
         self._unfinished: list[Generated] = []
         """Tokens of a character that is not complete."""
         self._waiting: deque[tuple[int, Generated]] = deque()

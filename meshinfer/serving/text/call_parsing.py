@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from meshinfer.serving.text.call_format import CallFormat
+from meshinfer.serving.text.encoding import without_lone_surrogates
 from meshinfer.serving.text.mlx_lm_files import call_parser
 from meshinfer.serving.text.own_formats import OWN_PARSERS
 
@@ -88,7 +89,7 @@ def arguments_text(arguments: Any) -> str | None:
             return None
     if arguments is None:
         arguments = {}
-    return json.dumps(arguments, ensure_ascii=False) if isinstance(arguments, dict) else None
+    return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False)) if isinstance(arguments, dict) else None
 
 
 def _call(entry: Any, tools: Definitions, *, has_types: bool) -> ToolCall | None:

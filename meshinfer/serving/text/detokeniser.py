@@ -117,10 +117,11 @@ class _Pieces:
 class Detokeniser:
     """Turns the tokens of one answer into text."""
 
-    def __init__(self, token_bytes: TokenBytes) -> None:
+    def __init__(self, token_bytes: TokenBytes, *, continues: bool = False) -> None:
+        """`continues`: the answer continues a text, so a space at its start counts."""
         self._bytes = token_bytes
         self._utf8 = codecs.getincrementaldecoder("utf-8")("replace")
-        self._first = True
+        self._first = not continues
 
     def push(self, token_id: int) -> str:
         """The characters that this token completes."""

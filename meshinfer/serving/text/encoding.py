@@ -37,6 +37,11 @@ class PromptTooLong(BadInput):
         return PromptTooLong, (self.tokens, self._most_tokens)
 
 
+def without_lone_surrogates(text: str) -> str:
+    """`text` with U+FFFD for each half of a surrogate pair that lacks the other. UTF-8 cannot encode those."""
+    return text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+
+
 def encode(tokenizer: Tokenizer, text: str, *, add_special: bool = False) -> list[int]:
     """The token ids of `text`. `add_special`: with the tokens that the model expects around a text."""
     return tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids

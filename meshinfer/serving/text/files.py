@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 from typing import Any, cast
 
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.units import MIB, format_bytes
 
@@ -14,19 +15,19 @@ MAX_FILE_BYTES = 256 * MIB
 
 
 def read_text(path: Path) -> str | None:
-    """The file's text; None if there is no such file.
+    """The file's text, whichever way an editor has saved it; None if there is no such file.
 
     Raises:
-        CorruptModel: it cannot be read, is not text or is too large.
+        CorruptModel: it cannot be read or is too large.
     """
     try:
         size = path.stat().st_size
         if size > MAX_FILE_BYTES:
             raise CorruptModel(f"{path} has {format_bytes(size)}", expected=f"at most {format_bytes(MAX_FILE_BYTES)}")
-        return path.read_text(encoding="utf-8")
+        return decode_text(path.read_bytes())
     except FileNotFoundError:
         return None
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise CorruptModel(f"{path} cannot be read: {error}", do="pull the model again") from error
 
 

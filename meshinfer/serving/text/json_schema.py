@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 from meshinfer.base.errors import BadInput
+from meshinfer.serving.text.encoding import without_lone_surrogates
 
 _BY_NAME = ("properties", "patternProperties", "$defs", "definitions")
 _SINGLE = ("items", "additionalProperties", "additionalItems")
@@ -22,7 +23,7 @@ _OPEN = ("additionalProperties", "patternProperties", "unevaluatedProperties")
 def parse_schema(source: str) -> dict[str, Any]:
     """The schema in `source`. Raises BadInput if it is not one."""
     try:
-        schema: Any = json.loads(source)
+        schema: Any = json.loads(without_lone_surrogates(json.dumps(json.loads(source), ensure_ascii=False)))
     except (ValueError, RecursionError) as error:
         raise BadInput(f"the JSON schema is not JSON: {error}") from error
     if schema is True:  # everything is valid

@@ -27,7 +27,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,7 @@ from meshinfer.serving.text.conversation import for_template, render_adapted
 from meshinfer.serving.text.detokeniser import TokenBytes
 from meshinfer.serving.text.encoding import encode, refuse_too_long
 from meshinfer.serving.text.files import read_object
+from meshinfer.serving.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.serving.text.linked_calls import link_calls
 from meshinfer.serving.text.mlx_lm_files import (
     TokenizerFacts,
@@ -57,12 +58,16 @@ from meshinfer.serving.text.template_files import template_sources
 from meshinfer.serving.text.tokenizer_files import load_tokenizer
 from meshinfer.serving.text.tool_turns import ToolTurns, written_calls
 from meshinfer.serving.text.word_finder import WordFinder
+from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change answers at temperature 0."""
+
+_ANCHOR = "☺"
+"""Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
 
 _REASONING_MARKERS = (
     ("<think>", "</think>"),
@@ -95,9 +100,13 @@ class TextModel(TextSide):
         model's function calls; None: it is recognised by the template and the vocabulary.
         """
         self.stop_token_ids = tuple(stop_token_ids)[:MAX_STOP_TOKEN_IDS]
+        vocabulary = _Vocabulary(tokenizer)
+        ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
+        self.infill_stop_ids = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS] if ends else ()
+        self._cached_breaker_bits = lru_cache(maxsize=8)(self._breaker_bits)  # a search takes up to a second
         self.max_context_tokens = max_context_tokens
         self.vocab_size = tokenizer.get_vocab_size()
-        self.answers_in_channels = answers_in_channels(_Vocabulary(tokenizer).__contains__)
+        self.answers_in_channels = answers_in_channels(vocabulary.__contains__)
         self.has_chat_template = template is not None
         self.usual_sampling = usual_sampling or {}
         self._tokenizer = tokenizer
@@ -215,9 +224,39 @@ class TextModel(TextSide):
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         return self._encode(shield.lift(renamed), most_tokens, add_special=False)
 
-    def encode_text(self, text: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
-        renamed = self._special_words.replace(text, self._secret_names.__getitem__)
-        return self._encode(renamed, most_tokens, add_special=True)
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        renamed = self._special_words.replace(text, self._secret_names.__getitem__) if parse_special else text
+        return self._encode(renamed, most_tokens, add_special=add_special)
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        if most_tokens is not None:
+            refuse_too_long(self._tokenizer, prefix + suffix, most_tokens)
+        vocabulary = _Vocabulary(self._tokenizer)
+        anchor, surrounded = self.encode_answer(_ANCHOR), self.encode_text(_ANCHOR)
+        adds_space = bool(anchor) and (self._tokenizer.id_to_token(anchor[0]) or "").startswith("▁")
+
+        def encode_part(text: str, continues: bool) -> tuple[int, ...]:
+            if continues and adds_space:
+                return self.encode_answer(_ANCHOR + text)[len(anchor) :]
+            return self.encode_answer(text)
+
+        start = surrounded[: surrounded.index(anchor[0])] if anchor else surrounded[:1]
+        return start + infill_ids(infill_form(vocabulary), prefix, suffix, vocabulary.__getitem__, encode_part)
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        return self._cached_breaker_bits(breakers)
+
+    def _breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        bits = bytearray(min(self.vocab_size // 8 + 1, MAX_BREAKER_BYTES))
+        texts = [self.token_text(token_id)[0] for token_id in range(8 * len(bits))]
+        for breaker in breakers:
+            containing = [token_id for token_id, text in enumerate(texts) if breaker in text]
+            for token_id in containing or self.encode_answer(breaker)[-1:]:
+                if token_id < len(texts):
+                    bits[token_id // 8] |= 1 << token_id % 8
+        return bytes(bits)
 
     def encode_answer(self, text: str) -> tuple[int, ...]:
         return self._encode(text, None, add_special=False)

@@ -21,6 +21,8 @@ class TextSide:
 
     stop_token_ids: tuple[int, ...]
     """Tokens that end an answer."""
+    infill_stop_ids: tuple[int, ...] = ()
+    """Tokens that end the middle in fill-in-the-middle. Empty if the model has no tokens for that."""
     max_context_tokens: int | None
     """The longest context that the model was trained for; None if its config does not say."""
     vocab_size: int
@@ -61,9 +63,11 @@ class TextSide:
         """
         raise NotImplementedError
 
-    def encode_text(self, text: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
-        """Token ids of a prompt without a conversation. Special tokens may be written by name, and the tokens that this
-        model expects around a text are added.
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        """Token ids of a prompt without a conversation. With `parse_special`, special tokens may be written by name.
+        With `add_special`, the tokens that this model expects around a text are added.
 
         Raises:
             PromptTooLong: it certainly has more than `most_tokens`.
@@ -72,6 +76,21 @@ class TextSide:
 
     def encode_answer(self, text: str) -> tuple[int, ...]:
         """Token ids of a text as the model would write it: without special tokens."""
+        raise NotImplementedError
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        """Token ids of a prompt for the text between `prefix` and `suffix`. Needs a model with `infill_stop_ids`.
+
+        Raises:
+            PromptTooLong: it certainly has more than `most_tokens`.
+        """
+        raise NotImplementedError
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        """DRY's sequence breakers as in `wire.records.Sampling`: the tokens that contain one of these texts.
+
+        A text that no token contains is represented by its last token.
+        """
         raise NotImplementedError
 
     # --- answers ----------------------------------------------------------------------------------
@@ -103,9 +122,9 @@ class TextSide:
         end = b"".join(data or name.encode() for name, data in map(self.token_text, prompt_ids[-_MARKER_TOKENS:]))
         return end.decode("utf-8", "replace").rstrip().endswith(self.reasoning_markers[0])
 
-    def detokeniser(self) -> Detokeniser:
+    def detokeniser(self, *, continues: bool = False) -> Detokeniser:
         """A new detokeniser, for one answer."""
-        return Detokeniser(self._token_bytes)
+        return Detokeniser(self._token_bytes, continues=continues)
 
     def special_name(self, token_id: int) -> str:
         """The name of a special token; empty for others."""
@@ -129,6 +148,7 @@ class TextSide:
 
 _FOR_ANSWERS = (
     "stop_token_ids",
+    "infill_stop_ids",
     "max_context_tokens",
     "vocab_size",
     "answers_in_channels",

@@ -46,11 +46,14 @@ def template_sources(directory: Path, tokenizer_config: Mapping[str, Any]) -> Te
 
 def _by_name(setting: Any) -> dict[str, str]:
     if isinstance(setting, str):
-        return {"default": setting} if setting else {}
+        setting = {"default": setting}
     if isinstance(setting, list):  # [{"name": …, "template": …}]
         entries = [cast("dict[str, Any]", entry) for entry in cast("list[Any]", setting) if isinstance(entry, dict)]
         setting = {entry.get("name"): entry.get("template") for entry in entries}
     if not isinstance(setting, dict):
         return {}
     named = cast("dict[Any, Any]", setting)
-    return {str(name): source for name, source in named.items() if isinstance(source, str) and source}
+    # A template that was copied from a file may have its byte order mark.
+    return {
+        str(name): source.removeprefix("\ufeff") for name, source in named.items() if isinstance(source, str) and source
+    }

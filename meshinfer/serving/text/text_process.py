@@ -120,8 +120,18 @@ class TextProcess(TextSide):
     def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
         return self._ask("render_chat", *arguments, **options)
 
-    def encode_text(self, text: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
-        return self._ask("encode_text", text, most_tokens=most_tokens)
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        return self._ask(
+            "encode_text", text, most_tokens=most_tokens, add_special=add_special, parse_special=parse_special
+        )
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        return self._ask("encode_infill", prefix, suffix, most_tokens=most_tokens)
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        return self._ask("breaker_bits", breakers)
 
     def encode_answer(self, text: str) -> tuple[int, ...]:
         return self._ask("encode_answer", text)

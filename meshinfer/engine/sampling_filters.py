@@ -1,0 +1,103 @@
+"""The samplers that work on one row in NumPy: DRY, and the filters that exclude tokens. Pure.
+
+| sampler     | effect                                                                            | source           |
+|-------------|-----------------------------------------------------------------------------------|------------------|
+| DRY         | penalises a token that would extend a repeated sequence, exponentially in its length | llama.cpp     |
+| top-n-sigma | keeps logits within n standard deviations of the highest                          | arXiv 2411.07641 |
+| typical     | keeps the tokens whose surprisal is nearest to the entropy                        | arXiv 2202.00666 |
+| XTC         | sometimes excludes all tokens above a probability, except the least likely of them | llama.cpp       |
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from meshinfer.wire.records import Sampling
+
+Row = npt.NDArray[np.float32]
+
+_DRY_MAX_EXPONENT = 64
+"""Longer repetitions get no higher penalty. Each further token costs one pass over the matches."""
+_DRY_MAX_PENALTY = 1e30
+"""Keeps logits finite in float32."""
+
+
+def token_flags(bits: bytes, size: int) -> npt.NDArray[np.uint8]:
+    """One flag for each token id from one bit each, lowest first. Tokens without a bit get 0."""
+    return np.unpackbits(np.frombuffer(bits or b"\0", np.uint8), count=size, bitorder="little")
+
+
+def latest(tokens: Sequence[int], count: int) -> Sequence[int]:
+    """The last `count` tokens; -1: all."""
+    return tokens if count < 0 else tokens[max(0, len(tokens) - count) :]
+
+
+def with_dry_penalty(settings: Sampling, seen: Sequence[int], row: Row) -> Row:
+    """The logits after DRY. A repetition does not reach across a sequence breaker, and breakers are not penalised."""
+    history = np.asarray(latest(seen, settings.dry_last_n) if settings.dry_multiplier else (), np.intp)
+    if not len(history):
+        return row
+    is_breaker = token_flags(settings.dry_breakers, len(row)).astype(bool)
+    lengths = np.zeros(len(row), np.intp)
+    # Positions of the tokens that followed an earlier occurrence of the last `length` tokens.
+    followers = np.arange(len(history))
+    for length in range(1, min(len(history), settings.dry_allowed_length + _DRY_MAX_EXPONENT) + 1):
+        followers = followers[followers >= length]
+        followers = followers[history[followers - length] == history[-length]]
+        if is_breaker[history[-length]] or not len(followers):
+            break
+        lengths[history[followers]] = length
+    repeating = np.flatnonzero((lengths >= max(1, settings.dry_allowed_length)) & ~is_breaker)
+    penalties = settings.dry_multiplier * float(settings.dry_base) ** (lengths[repeating] - settings.dry_allowed_length)
+    penalised = row.copy()
+    penalised[repeating] -= np.minimum(penalties, _DRY_MAX_PENALTY).astype(np.float32)
+    return penalised
+
+
+def weigh(settings: Sampling, index: int, row: Row, weights: Row) -> None:
+    """Write each token's probability relative to the likeliest one into `weights`; 0 for excluded tokens.
+
+    At temperature 0 the probabilities are those of temperature 1. `index` is that of the token in its response.
+    """
+    with np.errstate(over="ignore"):  # at a temperature near 0 the quotient may be minus infinity, which is right
+        np.exp((row - row.max()) / np.float32(max(settings.temperature or 1, 1e-30)), out=weights)
+    if settings.top_n_sigma > 0:
+        # Without excluded tokens, and those that DRY has as good as excluded.
+        deviation = row[row > row.max() - 1000].std()
+        weights[row < row.max() - settings.top_n_sigma * deviation] = 0
+    if 0 < settings.top_k < len(row):
+        weights[weights < np.partition(weights, -settings.top_k)[-settings.top_k]] = 0
+    if settings.typical_p < 1:
+        _keep_typical(settings.typical_p, weights)
+    if settings.top_p < 1:
+        total = float(weights.sum())
+        # Sorting all tokens would take 5 ms. Those below this limit have less than 1 - top_p together.
+        likely = np.sort(weights[weights > (1 - settings.top_p) * total / len(row)])[::-1]
+        last = int(np.searchsorted(np.cumsum(likely), settings.top_p * total))
+        weights[weights < likely[min(last, len(likely) - 1)]] = 0
+    if settings.min_p > 0:
+        weights[weights < settings.min_p * weights.max()] = 0
+    if settings.xtc_probability > 0 and _chance(settings.seed, index) < settings.xtc_probability:
+        above = weights[(weights > 0) & (weights >= settings.xtc_threshold * weights.sum())]
+        if len(above):
+            weights[weights > above.min()] = 0
+
+
+def _keep_typical(mass: float, weights: Row) -> None:
+    ids = np.flatnonzero(weights)
+    probabilities = weights[ids].astype(np.float64) / float(weights.sum())
+    surprisals = -np.log(probabilities)
+    distances = np.abs(surprisals - (probabilities * surprisals).sum())
+    order = np.argsort(distances)
+    last = min(int(np.searchsorted(np.cumsum(probabilities[order]), mass)), len(ids) - 1)
+    weights[ids[distances > distances[order[last]]]] = 0
+
+
+def _chance(seed: int, index: int) -> float:
+    """A uniform random number that depends only on seed and index, and is unrelated to the token's other ones."""
+    digest = hashlib.blake2b(f"xtc {seed} {index}".encode(), digest_size=6).digest()
+    return int.from_bytes(digest, "little") / 2**48
