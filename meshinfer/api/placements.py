@@ -22,7 +22,7 @@ _SEAT_KEYS = frozenset(("node_id", "start", "end", "rank", "ranks"))
 
 def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields = msgspec.to_builtins(placement)
-    del fields["is_fixed"]  # every placement that is posted counts as fixed
+    fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
     return {"placement_id": placement.placement_id, **fields}
