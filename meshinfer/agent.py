@@ -42,7 +42,8 @@ from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, measure_machine
 from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
-from meshinfer.serving.machine.speed_probe import SpeedProbe, node_probe
+from meshinfer.serving.machine.speed_probe import node_probe
+from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.hub_models import HubModels
@@ -146,7 +147,12 @@ async def run_agent(
             partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
         )
         on_step("measuring this machine")
-        machine = await measure_machine(settings.home, settings.memory_limit_bytes, settings.memory_reserve)
+        machine = await measure_machine(
+            settings.home,
+            settings.memory_limit_bytes,
+            settings.memory_reserve,
+            limit_follows=settings.memory_limit_follows,
+        )
         store = ModelStore(settings.models_path)
         parts = PartStore(settings.models_path)
         transfers = Transfers()
@@ -166,7 +172,12 @@ async def run_agent(
             card = replace(card, mlx_channels=await trio.to_thread.run_sync(mlx_channels))
         own_card = OwnCard(card, settings.home)
         mesh_settings = MeshSettings(
-            settings.home, membership.key.mesh_id, settings.peers, settings.discovery, settings.probe_bytes_per_hour
+            settings.home,
+            membership.key.mesh_id,
+            settings.peers,
+            settings.discovery,
+            settings.probe_bytes_per_hour,
+            checks_lan=not settings.listen_host.startswith("127."),
         )
         probes = ProbeListener(settings.channel_host)
         shared_port.open(probes.certificate_der, partial(trio.to_thread.run_sync, probes.take))
@@ -174,7 +185,7 @@ async def run_agent(
         shared_port.open(pieces.certificate_der, partial(trio.to_thread.run_sync, pieces.take))
         mesh = Mesh(transport, own_card, mesh_settings, random.Random(), probes=probes)  # noqa: S311 - spreads retries
         join_code = membership.code.reveal() if membership.code else None
-        serving, backend, speed_probe, files, spreading = _make_serving(
+        serving, backend, files, spreading = _make_serving(
             settings,
             transport,
             shared_port,
@@ -187,6 +198,17 @@ async def run_agent(
             join_code,
             transfers,
             warnings,
+        )
+        this_node, runners = serving.this_node, serving.seats.runners
+        memory = UsableMemory(
+            settings,
+            this_node.own_card,
+            this_node.announce,
+            lambda: runners.heartbeats().values(),
+            machine.device_memory_bytes,
+        )
+        speed_probe = node_probe(
+            this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit
         )
 
         def show(api: ApiAddress) -> None:
@@ -219,6 +241,7 @@ async def run_agent(
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, name="older models")
                 nursery.start_soon(speed_probe.run, name="speed probe")
+                nursery.start_soon(memory.run, name="usable memory")
                 nursery.start_soon(keep_spare_copies, serving.this_node, files.copy_layers, name="spare copies")
                 nursery.start_soon(
                     _ask_to_leave_on_low_battery, settings.leave_at_battery_percent, asked, name="battery"
@@ -305,7 +328,7 @@ def _make_serving(
     join_code: str | None,
     transfers: Transfers,
     warnings: RecentWarnings,
-) -> tuple[Serving, ServingBackend, SpeedProbe, ModelFiles, Spreading]:
+) -> tuple[Serving, ServingBackend, ModelFiles, Spreading]:
     def part_info(model_id: ModelId) -> ModelInfo | None:
         part = parts.find(model_id)
         return part.info if part else None
@@ -344,7 +367,6 @@ def _make_serving(
         shared_port=shared_port,
     )
     serving = Serving.of(this_node)
-    speed_probe = node_probe(this_node, serving.seats, store, parts)
 
     def members() -> tuple[MemberEntry, ...]:
         now = trio.current_time()
@@ -366,7 +388,7 @@ def _make_serving(
     backend = ServingBackend(
         serving, files.text_directory, members, join_code, pulls, remove_model, remote, warnings.all
     )
-    return serving, backend, speed_probe, files, spreading
+    return serving, backend, files, spreading
 
 
 def _describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel | None) -> HubModel:

@@ -71,8 +71,11 @@ class Settings:
     """Interval of heartbeats in a stream without tokens."""
     api_heartbeat_as_delta: bool = False
     """Send heartbeats as empty deltas, for clients that cannot parse comments in event streams."""
-    request_deadline_seconds: float = 600.0
-    """Time limit for a request, including placing and loading the model."""
+    request_deadline_seconds: float = 0.0
+    """Time limit for a whole request, including placing and loading the model. 0: none."""
+    request_stall_seconds: float = 600.0
+    """A request fails after this time without progress. Loading, prefill, tokens, and the work of requests that it waits for
+    count as progress. 0: never."""
     peers: tuple[str, ...] = ()
     """`host:port` of other agents, for networks that filter multicast. One is enough."""
     discovery: bool = True

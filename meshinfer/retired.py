@@ -9,6 +9,7 @@ from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.topology.placement import DIRECT
 
 UNPACK_FROM_ROWS = 4
+LESS_ROOM_SECONDS = 6.0
 
 
 def use_openblas() -> str:

@@ -167,7 +167,14 @@ class Backend(Protocol):
         ...
 
     async def place(self, place: Place) -> Instance:
-        """Place a model. Returns when every seat is leased and committed. Raises NoRoom, with the numbers."""
+        """Place a model, and evict idle ones if it needs their memory. Returns when every seat is leased and committed.
+
+        Raises NoRoom, with the numbers.
+        """
+        ...
+
+    async def remember(self, place: Place) -> None:
+        """Place this model so again after a restart, until it is unloaded."""
         ...
 
     async def delete(self, instance_id: InstanceId) -> Deleted:

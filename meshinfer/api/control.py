@@ -6,10 +6,10 @@ numbers.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Annotated, Any, Literal, NotRequired
 
 import trio
@@ -63,6 +63,8 @@ from meshinfer.base.units import parse_bytes, parse_rate
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Preview
+from meshinfer.planning.pool_sizes import pool_sizes
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.text.text_process import vocabulary_difference
@@ -81,6 +83,7 @@ _PREVIEW_KEYS = frozenset(
         *("constraint", "predicted_hop_seconds", "binds", "reason", "topology_digest", "placement", "prediction"),
         "fetches",
         "replace",
+        "remember",
     )
 )
 
@@ -117,6 +120,8 @@ class _PlaceOptions(BaseModel):
     """`node=8GiB`: use at most this much memory of this node."""
     replace: bool = False
     """If the model runs with another placement, change that one instead of adding one. If that is refused, it stays."""
+    remember: bool = False
+    """Load the model so again after a restart of this node, until it is unloaded."""
 
 
 class _PreviewQuery(_PlaceOptions):
@@ -125,10 +130,11 @@ class _PreviewQuery(_PlaceOptions):
 
 
 class _WithPlacement(TypedDict):
-    """A preview, or this part of it. `replace` is as in `_PlaceOptions`."""
+    """A preview, or this part of it. `replace` and `remember` are as in `_PlaceOptions`."""
 
     placement: Placement
     replace: NotRequired[bool]
+    remember: NotRequired[bool]
 
 
 class ControlApi:
@@ -198,12 +204,9 @@ class ControlApi:
         query = _query_to_object(request.query_params)
         stated_rate = _parse_rate(query.pop("download_rate", None))
         options = _parse_options(query)
-        model_id, workload, constraints = await self._interpret(options, self._backend.card_for_plan)
-        preview = await self._backend.previews(model_id, workload, constraints, replaces=options.replace)
-        for fewer in _fewer_sessions(options, workload):
-            if preview.plans:
-                break
-            preview = await self._backend.previews(model_id, fewer, constraints, replaces=options.replace)
+        places = await self._places_for(options, self._backend.card_for_plan)
+        place, preview = await self._best_of(places)
+        model_id = place.model_id
         for plan in preview.plans:
             self._shown[plan.placement.placement_id] = plan.placement
             self._shown.move_to_end(plan.placement.placement_id)
@@ -215,6 +218,7 @@ class ControlApi:
                 "declined": [declined_to_json(declined) for declined in preview.declined],
                 "losses": losses_to_json(preview.losses),
                 "download": preview.download and download_to_json(preview.download, stated_rate),
+                "evicts": list(preview.evicts),
             }
         )
 
@@ -248,18 +252,23 @@ class ControlApi:
         """Place a model: as the planner chooses, or as in a preview."""
         body = await read_json_object(request, min(_MAX_BODY_BYTES, self._settings.api_body_limit_bytes))
         try:
-            *places, last = await self._places_from(body)
+            places = await self._places_from(body)
         except BadParameter as error:
             # 422, because the body is valid JSON but its content is invalid.
             return JSONResponse(openai_body(error), 422, headers_of(error))
-        deadline = self._settings.request_deadline_seconds
+        place = places[0]
+        deadline = self._settings.request_deadline_seconds or self._settings.request_stall_seconds or math.inf
         try:
             with trio.fail_after(deadline):
-                instance = await self._first_that_fits(places) or await self._backend.place(last)
+                place = (await self._best_of(places))[0] if places[1:] else places[0]
+                instance = await self._backend.place(place)
         except (NoRoom, Refused) as error:
-            return JSONResponse({**openai_body(error), "refusals": await self._refusals(last)}, 409, headers_of(error))
+            refusals = await self._refusals(place)
+            return JSONResponse({**openai_body(error), "refusals": refusals}, 409, headers_of(error))
         except trio.TooSlowError:
             raise DeadlineExceeded(f"not placed after {deadline:.0f} s", do="GET /instance shows its state") from None
+        if body.get("remember"):
+            await self._backend.remember(place)
         return JSONResponse(instance_to_json(instance), 201, {"location": f"/instance/{instance.instance_id}"})
 
     @described(answer=DeletedInstance)
@@ -275,11 +284,26 @@ class ControlApi:
             }
         )
 
-    async def _first_that_fits(self, places: Sequence[Place]) -> Instance | None:
+    async def _best_of(self, places: Sequence[Place]) -> tuple[Place, Preview]:
+        """The one of `places` that a request would get, with its preview. If none fits, the refusal of one full context.
+
+        A smaller pool is better than an eviction, as long as it holds one conversation of the usual length.
+        """
+        usual_tokens = places[0].workload.context_tokens
+        previews: list[tuple[Place, Preview]] = []
         for place in places:
-            with suppress(NoRoom):
-                return await self._backend.place(place)
-        return None
+            evicting = next((each for each in previews if each[1].plans), None)
+            if evicting and place.workload.pool_tokens < usual_tokens:
+                break
+            preview = await self._preview_of(place)
+            if preview.plans and not preview.evicts:
+                return place, preview
+            previews.append((place, preview))
+        roomy = [each for each in previews if each[0].workload.pool_tokens >= usual_tokens]
+        return next((each for each in previews if each[1].plans), roomy[-1])
+
+    async def _preview_of(self, place: Place) -> Preview:
+        return await self._backend.previews(place.model_id, place.workload, place.constraints, replaces=place.replaces)
 
     async def _places_from(self, body: dict[str, Any]) -> list[Place]:
         """Parse a placement (alone, or inside its preview), or a model to plan for. The first one that fits is wanted."""
@@ -287,16 +311,26 @@ class ControlApi:
             unknown = sorted(body.keys() - _PREVIEW_KEYS) if "placement" in body else []
             if unknown:
                 raise BadParameter(unknown[0], f"unknown field '{unknown[0]}'", do="post a preview, or its placement")
-            replaces = body.get("replace", False) if "placement" in body else False
-            if not isinstance(replaces, bool):
-                raise BadParameter("replace", what_is("replace", replaces), expected="true or false")
+            for flag in ("replace", "remember") if "placement" in body else ():
+                if not isinstance(body.get(flag, False), bool):
+                    raise BadParameter(flag, what_is(flag, body[flag]), expected="true or false")
             placement = placement_from_json(body.get("placement", body))
             await self._check_draft(placement.model_id, placement.draft)
-            return [Place(placement.model_id, _workload_of(placement), Constraints(), placement, replaces=replaces)]
-        options = _parse_options(body)
-        model_id, workload, constraints = await self._interpret(options, self._backend.model_card)
-        workloads = [workload, *_fewer_sessions(options, workload)]
-        return [Place(model_id, each, constraints, replaces=options.replace) for each in workloads]
+            workload, replaces = _workload_of(placement), body.get("replace", False)
+            return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
+        return await self._places_for(_parse_options(body), self._backend.model_card)
+
+    async def _places_for(
+        self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
+    ) -> list[Place]:
+        """What `options` ask for, then smaller reservations as far as they leave that open."""
+        model_id, workload, constraints = await self._interpret(options, card_of)
+        if options.context:
+            workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
+        else:
+            workloads = [workload] if options.concurrency else pool_sizes(workload, 1, workload.context_tokens)
+        is_fixed = replace(constraints, activations="") != Constraints() or workload.objective != "latency"
+        return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
 
     async def _interpret(
         self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
@@ -343,9 +377,7 @@ class ControlApi:
     async def _refusals(self, place: Place) -> list[dict[str, Any]]:
         """The planner's refusals for this model; empty if they are not available."""
         try:
-            preview = await self._backend.previews(
-                place.model_id, place.workload, place.constraints, replaces=place.replaces
-            )
+            preview = await self._preview_of(place)
         except MeshinferError:  # these refusals are only additional information
             return []
         return [refusal_to_json(place.model_id, refusal) for refusal in preview.refusals]
@@ -384,11 +416,6 @@ def instance_to_json(instance: Instance) -> dict[str, Any]:
         "seats": seats,
         "placement": placement_to_json(instance.placement),
     }
-
-
-def _fewer_sessions(options: _PlaceOptions, workload: Workload) -> list[Workload]:
-    """What to try next if there is no memory and the client left the number of sessions open, as for a request."""
-    return [] if options.concurrency else workload.with_fewer_sessions()
 
 
 def _workload_of(placement: Placement) -> Workload:

@@ -124,7 +124,7 @@ class ServingBackend:
         return (await self._this_node.card_for_plan(model_id))[0]
 
     async def usable_context(self, model_id: ModelId) -> int:
-        return (await self.model_card(model_id)).max_context_tokens or self._this_node.settings.context_tokens
+        return await self._serving.planner_client.growth.usable_context(model_id)
 
     async def text_directory(self, model_id: ModelId) -> Path:
         return await self._text_directory(model_id)
@@ -149,14 +149,18 @@ class ServingBackend:
     async def previews(
         self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
     ) -> Preview:
-        preview = await self._serving.planner.preview(model_id, workload, constraints, replaces=replaces)
+        ask = Place(model_id, workload, constraints, replaces=replaces)
+        preview = await self._serving.planner_client.eviction.preview(ask)
         return replace(preview, losses=await losses_after(self._this_node, preview))
 
     async def losses(self) -> MeshLosses:
         return await losses_now(self._this_node)
 
     async def place(self, place: Place) -> Instance:
-        return await self._serving.planner_client.see(await self._serving.planner_client.place(place))
+        return await self._serving.planner_client.load(place)
+
+    async def remember(self, place: Place) -> None:
+        await self._serving.planner_client.loads.remember(place)
 
     async def delete(self, instance_id: InstanceId) -> Deleted:
         freed, unconfirmed = await self._serving.planner_client.delete(instance_id)

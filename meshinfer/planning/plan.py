@@ -144,6 +144,8 @@ class Preview:
     """Set if no node has the model. The plans then assume that it was pulled."""
     losses: Annotated[tuple[NodeLoss, ...], sized(0, 256)] = ()
     """Nodes of the chosen plan without which the model could not be placed again."""
+    evicts: tuple[WireModelId, ...] = ()
+    """Models that have to be unloaded for these plans."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

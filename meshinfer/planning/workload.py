@@ -18,14 +18,19 @@ class Workload:
     """The memory to reserve and the requests to optimise for."""
 
     context_tokens: Annotated[int, between(1, 2**31 - 1)] = 4096
-    """Tokens of KV cache reserved per session. A higher value takes more memory in every layer."""
+    """Tokens that each slot adds to the KV cache pool. A higher value takes more memory in every layer."""
     concurrency: Annotated[int, between(1, 4096)] = 4
-    """Sessions with a full context at once. Further ones wait in the queue."""
+    """Slots: sessions that run at once. Further ones wait in the queue."""
     prompt_tokens: Annotated[int, between(1, 2**31 - 1)] = 256
     output_tokens: Annotated[int, between(1, 2**31 - 1)] = 256
     objective: Objective = "latency"
     draft: OptionalModelId = ""
     """A small model that guesses tokens on the node of the first stage. Empty: none."""
+
+    @property
+    def pool_tokens(self) -> int:
+        """Size of the KV cache pool, as `Placement.pool_tokens`."""
+        return self.context_tokens * self.concurrency
 
     @property
     def typical(self) -> tuple[int, int]:

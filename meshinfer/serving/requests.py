@@ -25,14 +25,14 @@ class GenerateRequest:
     sampling: Sampling
     workload: Workload
     """What to reserve if the model has to be placed for this request."""
-    deadline_seconds: float = 600.0
-    """For the whole request; after it, the request fails with `deadline_exceeded`."""
+    deadline_seconds: float = 0.0
+    """For the whole request; after it, the request fails with `deadline_exceeded`. 0: no limit."""
     least_context_tokens: int = 0
-    """Context with which an answer that has begun can continue if `workload` no longer fits anywhere; 0: all of it."""
+    """Has no effect: an answer continues with any pool that holds its tokens. Earlier releases accept this argument."""
     grammar: str = ""
     """What the answer has to match, in the form of llguidance (`serving.text.grammar`). Empty: anything."""
     is_open_ended: bool = False
-    """`max_new_tokens` is only what fitted, not what the client asked for: with less context the answer ends sooner."""
+    """`max_new_tokens` is only what fitted, not what the client asked for: if the pool cannot grow, the answer ends sooner."""
     shares_caches: bool = True
     """Its prompt may be answered from the caches of earlier requests."""
     client: str = ""

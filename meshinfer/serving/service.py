@@ -11,6 +11,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.slow_placements import SlowPlacements
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.service import DRAIN_SECONDS, Sessions
@@ -33,6 +34,7 @@ class Serving(NamedTuple):
         seats = SeatService(this_node)
         planner = PlannerService(this_node, seats)
         client = PlannerClient(this_node, planner)
+        seats.on_deletion = client.loads.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels), Demand(this_node, client, seats.sessions)
         return cls(this_node, seats, planner, client, channels, sessions, demand)
@@ -65,6 +67,8 @@ class Serving(NamedTuple):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.seats.run, name="seats")
             nursery.start_soon(self.planner_client.repairs.run, name="repairs")
+            nursery.start_soon(self.planner_client.loads.run, self.planner_client.restore, name="remembered loads")
+            nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")
             nursery.start_soon(self.channels.run, name="channels to runners")

@@ -185,6 +185,10 @@ class ThisNode:
         """Live members that are not about to leave; planners are elected among them."""
         return frozenset(card.node_id for card in self.mesh.topology().nodes if not card.takes_nothing)
 
+    def pinned(self) -> frozenset[ModelId]:
+        """Models that any live node pins."""
+        return frozenset(model_id for card in self.mesh.topology().nodes for model_id in card.pinned)
+
     def instances(self) -> tuple[Instance, ...]:
         topology = self.mesh.topology()
         return instances(topology, self.unseen_nodes.strangers(topology, trio.current_time()))

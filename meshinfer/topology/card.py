@@ -215,7 +215,7 @@ class NodeCard:
     keep_alive_seconds: Annotated[float, finite(0)] = 0.0
     """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
     pinned: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
-    """Models that are not unloaded for lack of requests, on any node."""
+    """Models that no node evicts, or unloads for lack of requests."""
     disk_free_bytes: Count | None = None
     """Disk space that the node has for layers, that of unused ones included. None: not known."""
     rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()

@@ -55,9 +55,9 @@ class Placement:
     strategy: Strategy
     channel: ChannelKind
     context_tokens: Annotated[int, between(1, 2**31 - 1)]
-    """Tokens per session (prompt and answer) for which KV cache is reserved."""
+    """Tokens that each slot adds to the KV cache pool."""
     concurrency: Annotated[int, between(1, 4096)]
-    """Sessions for which KV cache is reserved."""
+    """Slots: sessions that run at once."""
     seats: Annotated[tuple[Seat, ...], sized(1, MAX_SEATS)]
     """In pipeline order. The ranks of one stage are adjacent, in ascending order."""
     draft: OptionalModelId = ""

@@ -121,6 +121,11 @@ class Place:
     """If the model runs with another placement, change that instance instead of adding one."""
     deleted_epoch: Epoch = 0
     """The planner places the model's first instance above this epoch. After a restart, it has forgotten recent deletions."""
+    least_pool_tokens: Count = 0
+    """If not 0, any instance with a pool of this size satisfies the request. Of two origins that grow a pool at once, the
+    second then does not shrink it."""
+    is_fixed: bool = False
+    """See `Placement.is_fixed`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +168,8 @@ class LeaseAnswer:
     is_deleted: bool = False
     """The instance was deleted after this placement attempt began. The planner must stop."""
     why: Annotated[str, sized(0, 2048)] = ""
+    is_automatic: bool = False
+    """With `is_deleted`: as in `Deletion`."""
 
 
 COMMIT = "commit/1"
@@ -190,6 +197,27 @@ class Deletion:
 
     instance_id: WireInstanceId
     epoch: Epoch
+    is_automatic: bool = False
+    """No user asked for it: the instance was idle. A request that reached it at that moment has the model placed again."""
+
+
+IDLE_TIME = "idle-time/1"
+EVICT = "evict/1"
+
+
+@dataclass(frozen=True, slots=True)
+class InstanceRef:
+    """Request to the node of an instance's first stage. IDLE_TIME only asks; EVICT deletes the instance if it is idle."""
+
+    instance_id: WireInstanceId
+
+
+@dataclass(frozen=True, slots=True)
+class IdleTime:
+    """Answer: whether the instance is idle, and for how long it has been."""
+
+    is_idle: bool
+    seconds: Annotated[float, finite(0)] = 0.0
 
 
 @dataclass(frozen=True, slots=True)

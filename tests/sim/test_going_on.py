@@ -15,7 +15,7 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.sessions.attempts import LESS_ROOM_SECONDS, NO_ROOM_SECONDS
+from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, with_mesh
@@ -29,7 +29,7 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.records import OriginRecord, UseGrammar
 
 
-def test_answer_gets_a_new_instance_if_the_remaining_one_has_too_little_context() -> None:
+def test_answer_continues_on_a_remaining_instance_whose_pool_has_to_grow() -> None:
     """Its own instance was lost."""
 
     async def scenario(cluster: Cluster) -> None:
@@ -44,7 +44,7 @@ def test_answer_gets_a_new_instance_if_the_remaining_one_has_too_little_context(
         # The operator reserved more context than this request would.
         request = cluster.request((1, 2), tokens=150, workload=Workload(128, 1))
         assert await cluster.ask(origin, request, on_token) == exact_answer((1, 2), 7, 150)
-        await cluster.until(lambda: sorted(i.placement.context_tokens for i in origin.instances()) == [64, 152])
+        assert all(each.placement.pool_tokens >= 152 for each in origin.instances() if each.state == "ready")
 
     simulate(cluster_of_small_model(), scenario, 4)
 
@@ -115,13 +115,9 @@ HEAVY = model_card(layer_bytes=(8 * MIB,) * 8, kv_elements_per_token=1536)
 """It takes two nodes to serve one session of 256 tokens, and three to serve four."""
 
 
-@pytest.mark.parametrize(("concurrency", "at_most_seconds"), [(1, LESS_ROOM_SECONDS), (4, NO_ROOM_SECONDS)])
-def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int, at_most_seconds: float) -> None:
-    """The origin would reserve four sessions.
-
-    If the lost instance had one, the repair asks for one soon. If it had four, the lost nodes get time to come back
-    first.
-    """
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int) -> None:
+    """The origin would reserve four sessions. The answer does not wait for the lost nodes to come back."""
 
     async def scenario(cluster: Cluster) -> None:
         first = cluster.nodes[0]
@@ -141,7 +137,7 @@ def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int, at_
         request = cluster.request((9, 8), tokens=40, workload=Workload(256, 4))
         assert await cluster.ask(origin, request, on_token) == exact_answer((9, 8), 7, 40)
         assert [i.placement.concurrency for i in origin.instances()] == [1]
-        assert max(late - early for early, late in pairwise(times)) < at_most_seconds
+        assert max(late - early for early, late in pairwise(times)) < NO_ROOM_SECONDS / 2
 
     simulate(Cluster(random.Random(1), model=HEAVY, speed=SPEED), scenario, 4)
 

@@ -409,7 +409,7 @@ def test_impossible_requests_fail_without_leftovers(seed: int) -> None:
                 await cluster.ask(node, request)
 
         good = cluster.request((1,), tokens=2)
-        await refused(cluster.request((1,), tokens=300), BadInput, "300 more")
+        await refused(cluster.request((1,) * 131_072, tokens=1), BadInput, "at most 131072")
         unknown = GenerateRequest(
             good.session_id, ModelId("no/such"), (1,), 2, (), good.sampling, good.workload, good.deadline_seconds
         )

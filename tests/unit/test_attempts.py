@@ -10,10 +10,10 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.requests import GenerateRequest, NotReady
 from meshinfer.serving.sessions.attempts import (
     FAILING_SECONDS,
-    LESS_ROOM_SECONDS,
     MAX_FAILURES,
     NO_ROOM_SECONDS,
     PLACING_TRIES,
@@ -34,11 +34,7 @@ def interrupted(at: float = 0.0, request: GenerateRequest = REQUEST) -> Attempts
 
 
 def fail(attempts: Attempts, error: MeshinferError, now: float, *, had_instance: bool = False) -> Pause | None:
-    """Let an attempt with the full reservation fail, and all smaller ones if there is no memory."""
-    attempts.reservation(now)
-    while (pause := attempts.failed(error, now, had_instance=had_instance)) is None and isinstance(error, NoRoom):
-        attempts.reservation(now)
-    return pause
+    return attempts.failed(error, now, had_instance=had_instance)
 
 
 def ends(attempts: Attempts, error: MeshinferError, now: float) -> bool:
@@ -104,23 +100,14 @@ def test_request_that_moves_to_another_instance_is_not_bound_to_the_first() -> N
     assert attempts.log.model_digest == ""
 
 
-def reservations(attempts: Attempts, now: float) -> list[Workload]:
-    """What the attempts reserve one after the other while there is no memory."""
-    found = [attempts.reservation(now)]
-    try:
-        while attempts.failed(NoRoom("no memory"), now, had_instance=False) is None:
-            found.append(attempts.reservation(now))
-    except NoRoom:
-        pass
-    return found
+def test_any_request_waits_for_the_memory_of_a_busy_model() -> None:
+    for attempts in (Attempts(REQUEST), interrupted()):
+        for now in (0.0, 3600.0):
+            pause = fail(attempts, MemoryInUse(REQUEST.model_id, (), ()), now)
+            assert pause is not None
+            assert pause.phase == "queued"
 
 
-def test_new_request_reserves_fewer_sessions_step_by_step() -> None:
-    assert reservations(Attempts(REQUEST), 0.0) == [FULL, Workload(512, 2), Workload(512, 1)]
-
-
-def test_interrupted_answer_reserves_what_it_had_and_later_what_it_needs() -> None:
-    attempts = interrupted(request=replace(REQUEST, least_context_tokens=128))
-    attempts.log.reserved = Workload(256, 3)
-    assert reservations(attempts, 0.0) == [FULL, Workload(256, 3)]
-    assert reservations(attempts, LESS_ROOM_SECONDS) == [FULL, Workload(256, 3), Workload(128, 1)]
+def test_a_request_needs_a_pool_for_its_tokens_so_far_and_a_measurement_for_all() -> None:
+    assert Attempts(REQUEST).least_tokens == 3
+    assert Attempts(replace(REQUEST, shares_caches=False)).least_tokens == 32

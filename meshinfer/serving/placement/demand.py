@@ -146,8 +146,7 @@ class Demand:
         of_nodes = [cards[node].keep_alive_seconds for node in instance.placement.node_ids if node in cards]
         asked = self._asked.get(instance.instance_id, math.inf)
         keep_alive = min((limit for limit in of_nodes if limit), default=math.inf)
-        is_pinned = any(model_id in card.pinned for card in cards.values())
-        return not is_pinned and use.is_idle_for(min(keep_alive, asked), now)
+        return model_id not in self._this_node.pinned() and use.is_idle_for(min(keep_alive, asked), now)
 
     def _needs_another(self, instance: Instance, use: Use, instances: Sequence[Instance], now: float) -> bool:
         same = [each for each in instances if each.placement.model_id == instance.placement.model_id]
@@ -187,4 +186,4 @@ class Demand:
     async def _free(self, instance: Instance) -> None:
         log.info("%s is idle: its memory is freed", instance.placement.model_id)
         with suppress(UnknownInstance):  # another node was faster
-            await self._planner.delete(instance.instance_id)
+            await self._planner.delete(instance.instance_id, is_automatic=True)

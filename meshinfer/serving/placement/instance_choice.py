@@ -19,12 +19,12 @@ class Begun:
     model_digest: str
     """The digest of the weights that began it. Other weights cannot continue it."""
     least_tokens: int
-    """The context that it needs. An instance that reserves less would refuse it as too long."""
+    """The pool that it needs. A smaller one has to grow first."""
     instance: Instance | None = None
     """Where it ran last. If that was deleted, the answer ends."""
 
     def fits(self, instance: Instance) -> bool:
-        return instance.placement.context_tokens >= self.least_tokens
+        return instance.placement.pool_tokens >= self.least_tokens
 
 
 class InstanceChoice:
@@ -39,15 +39,24 @@ class InstanceChoice:
         self._is_deleted = is_deleted
         self._requests: Counter[InstanceId] = Counter()
         """Requests of this node that run or wait at each instance."""
+        self._tokens: Counter[InstanceId] = Counter()
+        """The pool that these requests need together."""
 
     @contextmanager
-    def used(self, instance: Instance) -> Generator[None]:
-        """A request of this node uses the instance while this context is open."""
+    def used(self, instance: Instance, tokens: int = 0) -> Generator[None]:
+        """A request of this node uses the instance, and `tokens` of its pool, while this context is open."""
         self._requests[instance.instance_id] += 1
+        self._tokens[instance.instance_id] += tokens
         try:
             yield
         finally:
             self._requests[instance.instance_id] -= 1
+            self._tokens[instance.instance_id] -= tokens
+
+    def pool_wanted(self, instance: Instance, tokens: int) -> int:
+        """The pool with which a session of `tokens` runs beside this node's others, if there is a slot for it."""
+        has_slot = self._requests[instance.instance_id] < instance.placement.concurrency
+        return tokens + self._tokens[instance.instance_id] if has_slot else tokens
 
     def _busyness(self, instance: Instance) -> float:
         """Sessions that run or wait, per place. Other nodes' counts arrive up to some seconds late, own ones at once."""
@@ -63,7 +72,7 @@ class InstanceChoice:
             and self._busyness(here) > 1
             and any(
                 each.state == "ready"
-                and each.placement.context_tokens >= placement.context_tokens
+                and each.placement.pool_tokens >= placement.pool_tokens
                 and self._busyness(each) < 1
                 for each in known.values()
             )
@@ -72,16 +81,16 @@ class InstanceChoice:
     def best(self, model_id: ModelId, tokens: int, begun: Begun | None, warm: InstanceId | None) -> Instance | None:
         """The best known instance of a model; None if there is none.
 
-        Instances with enough context come first, even broken ones, since they can be repaired. Among equals, ready
+        Instances with a large enough pool come first, even broken ones, since they can be repaired. Among equals, ready
         comes before loading, placing and broken, then the one that is `warm`, and then the least busy one.
         """
         order = {"ready": 0, "loading": 1, "placing": 2, "broken": 3}
         known = self._this_node.instances_of(model_id)
         return min(
-            (each for each in known if (begun is None or begun.fits(each)) and not self._is_deleted(each)),
+            (each for each in known if not self._is_deleted(each)),
             key=lambda instance: (
                 begun is not None and instance.placement.model_digest != begun.model_digest,
-                instance.placement.context_tokens < tokens,
+                instance.placement.pool_tokens < tokens or (begun is not None and not begun.fits(instance)),
                 order[instance.state],
                 # It may have kept the caches of an answer that has begun.
                 begun is None or begun.instance is None or instance.instance_id != begun.instance.instance_id,

@@ -225,6 +225,10 @@ def loaded_ahead(instance_id: InstanceId, among: Topology) -> Iterator[Placement
 
 def satisfies(placement: Placement, ask: Place) -> bool:
     """Whether `placement` satisfies `ask`: it is the one that `ask` names, or meets its constraints and workload."""
+    if ask.least_pool_tokens:
+        return placement.pool_tokens >= ask.least_pool_tokens
+    if ask.replaces and ask.is_fixed and not placement.is_fixed:
+        return False
     if ask.placement is not None:
         return placement == ask.placement
     # A person who changes a placement may want to free memory, or to separate ranks that a repair has put on one node.

@@ -10,6 +10,9 @@
 All origins derive the same order of planners for a model (`election`), so simultaneous requests reach the same planner.
 If a planner does not answer, the origin asks the next one, and plans itself when its own turn comes.
 
+If the usual KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool that is
+too small for a request grows (`pool_growth`).
+
 Without a request, broken instances are repaired (`repairs`), and a node that leaves hands its seats over (`hand_overs`).
 """
 
@@ -17,7 +20,8 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -25,20 +29,27 @@ import trio
 
 from meshinfer.base.errors import (
     ERRORS_BY_CODE,
+    BadInput,
     DeadlineExceeded,
     MeshinferError,
+    NoRoom,
     PeerLost,
     Refused,
     UnknownInstance,
+    UnknownModel,
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.planning.pool_sizes import context_limit, pool_sizes, usual_context
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
+from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.hand_overs import HandOvers
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
-from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
+from meshinfer.serving.placement.pool_growth import PoolGrowth
+from meshinfer.serving.placement.remembered_loads import RememberedLoads
 from meshinfer.serving.placement.repairs import Repairs
 from meshinfer.serving.placement.unseen_nodes import STRANGER_SECONDS
 from meshinfer.serving.reachability import while_within_reach, within_reach
@@ -52,6 +63,10 @@ log = logging.getLogger(__name__)
 PLACE_TIMEOUT_SECONDS = 10.0
 """Timeout for a planner's answer. It covers fetching a model card from a peer and leasing a few candidates, each
 bounded by the call timeout. If the planner dies, the call ends sooner."""
+EVICTION_ROUNDS = 3
+"""How often a placement is tried while other models take or free memory at the same time. Then the request claims it."""
+LOAD_WAIT_SECONDS = 20.0
+"""How long an explicit load waits for busy models. Unlike a request, it shows no progress meanwhile."""
 ASKS_AT_ONCE = 4
 """Maximum parallel calls of this node for the same model. A planner handles sixteen calls of a node at a time, so more
 could delay other models while it waits for silent nodes. The remaining requests usually find the model placed."""
@@ -69,6 +84,9 @@ class PlannerClient:
         self.choice = InstanceChoice(this_node, planner.is_deleted)
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
+        self.eviction = Eviction(this_node, planner)
+        self.growth = PoolGrowth(this_node, planner, self.place_first)
+        self.loads = RememberedLoads(this_node)
         self._asks = defaultdict[ModelId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(ASKS_AT_ONCE))
 
     async def ready_instance(
@@ -91,8 +109,8 @@ class PlannerClient:
             workload: what a new instance should reserve.
             waiting: called with the progress while this waits.
             avoid: nodes that the instance should not use.
-            tokens: length of prompt and answer. An instance that reserves enough context is preferred.
-            begun: what an answer that has begun requires. If no instance meets it, a new one is placed.
+            tokens: the pool that the request needs. A new instance has it; of running ones, one that has it is preferred.
+            begun: what an answer that has begun requires. An instance that meets it is preferred.
             warm: the instance that has read the beginning of the prompt. It is preferred unless it is full.
 
         Raises:
@@ -101,7 +119,7 @@ class PlannerClient:
             Refused: the instance that serves this request, or was to serve it, was deleted.
         """
         if begun is not None:
-            workload = replace(workload, context_tokens=max(workload.context_tokens, begun.least_tokens))
+            tokens = max(tokens, begun.least_tokens)
             if begun.instance is not None:
                 self._check_not_deleted(begun.instance)
 
@@ -113,7 +131,7 @@ class PlannerClient:
         instance = usable()
         if instance is None:
             waiting(Waiting("planning", 0.0))
-            constraints = Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")
+            constraints = self._usual_constraints()
             if broken := self.choice.best(model_id, tokens, begun, warm):
                 # A repair reserves no more concurrent sessions than the broken instance had.
                 workload = replace(workload, concurrency=min(workload.concurrency, broken.placement.concurrency))
@@ -123,12 +141,10 @@ class PlannerClient:
                 instance = usable()
                 if instance is None:
                     try:
-                        placed = await self.place(ask)
+                        placed = await self._place_for_request(ask, tokens, is_repair=broken is not None)
                     except Refused as error:  # deleted while it was being placed, but this request still needs it
                         raise NotReady(error) from error
                     instance = await self.see(placed)
-            if begun is not None and not begun.fits(instance):
-                raise NotReady(PeerLost(f"{model_id} was placed for another request, with less context"))
         while instance.state in {"placing", "loading"}:
             waiting(Waiting("placing" if instance.state == "placing" else "loading", instance.progress))
             with trio.move_on_after(STRANGER_SECONDS):  # then unseen nodes count as lost, and no change reports that
@@ -142,15 +158,92 @@ class PlannerClient:
             raise NotReady(_failure_of(instance))
         return instance
 
+    async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
+        """Place a model with the options with which the user has loaded it, or else with any pool that holds `tokens`."""
+        if not is_repair and (chosen := self.loads.options_for(ask.model_id)):
+            try:
+                return await self.place_first([replace(chosen, out_of_reach=ask.out_of_reach)], True)
+            except (NoRoom, BadInput, UnknownModel) as error:
+                log.info("%s is placed without the options of its last load: %s", ask.model_id, error)
+        limit = ask.workload.context_tokens
+        if tokens > limit:
+            limit = context_limit((await self._this_node.model_cards.get(ask.model_id)).card)
+        sizes = pool_sizes(ask.workload, min(tokens, limit), limit)
+        roomy = sum(each.pool_tokens >= ask.workload.context_tokens for each in sizes)
+        return await self.place_first([replace(ask, workload=each) for each in sizes], True, max(1, roomy))
+
+    async def place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None = None) -> Placed:
+        """Place the first of `asks` that fits. They ask for the same model, and for less and less memory.
+
+        Args:
+            asks: at least one.
+            evicts: whether idle models may be evicted.
+            sparing: how many of `asks` are tried before any model is evicted: at least one, by default all.
+
+        Raises:
+            NoRoom: none fits. MemoryInUse: one will when other models are idle.
+        """
+        if not evicts:
+            return await self._first_that_fits(asks)
+        model_id = asks[0].model_id
+        for _ in range(EVICTION_ROUNDS):
+            before = self.eviction.holders(model_id)
+            try:
+                return await self._first_that_fits(asks[:sparing])
+            except NoRoom as error:
+                failure = error
+            found = await self.eviction.victims(asks)
+            if found:
+                await self.eviction.evict(found[1], model_id)
+                with suppress(NoRoom):
+                    return await self.place(found[0])
+                await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
+            if self.eviction.holders(model_id) == before:
+                raise failure
+        rivals = self.eviction.evictable(model_id)
+        raise MemoryInUse(model_id, rivals, rivals)
+
+    async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
+        for ask in asks[:-1]:
+            with suppress(NoRoom):
+                return await self.place(ask)
+        return await self.place(asks[-1])
+
+    async def load(self, ask: Place) -> Instance:
+        """Place a model for a user. Idle models are evicted, and busy ones get `LOAD_WAIT_SECONDS` to become idle."""
+        give_up_at = trio.current_time() + LOAD_WAIT_SECONDS
+        with self.eviction.claim() as wait_for:
+            while True:
+                try:
+                    return await self.see(await self.place_first([ask], True))
+                except MemoryInUse as error:
+                    if trio.current_time() >= give_up_at:
+                        raise
+                    wait_for(error.models)
+                await trio.sleep(NEWS_SECONDS)
+
+    async def restore(self, model_id: ModelId) -> None:
+        """Place a model that is pinned, or that the user had loaded. Only a pinned one evicts others."""
+        settings, chosen = self._this_node.settings, self.loads.options_for(model_id)
+        if model_id in settings.pinned_models:
+            card = (await self._this_node.model_cards.get(model_id)).card
+            usual = Workload(usual_context(card, settings.context_tokens), settings.concurrency)
+            await self._place_for_request(Place(model_id, usual, self._usual_constraints()), 1, is_repair=False)
+        elif chosen is not None:
+            await self.place(chosen)
+
+    def _usual_constraints(self) -> Constraints:
+        return Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")
+
     def _check_not_deleted(self, instance: Instance | Placed) -> None:
-        """Raises Refused if `instance` was deleted: a request that it was to serve must not have it placed again.
+        """Raises Refused if a user has deleted `instance`: a request that it was to serve must not have it placed again.
 
         The request may go on if the model has another instance.
         """
         model_id = instance.placement.model_id
         others = (each for each in self._this_node.instances_of(model_id) if each.instance_id != instance.instance_id)
         has_other = any(each.state == "ready" and not self._local_planner.is_deleted(each) for each in others)
-        if self._local_planner.is_deleted(instance) and not has_other:
+        if self._local_planner.is_unloaded(instance) and not has_other:
             raise Refused(f"{instance.placement.model_id} was unloaded", do="ask again to have it loaded again")
 
     async def place(self, ask: Place) -> Placed:
@@ -187,10 +280,13 @@ class PlannerClient:
         """See `PlannerService.wait_until_in_view`."""
         return await self._local_planner.wait_until_in_view(placed)
 
-    async def delete(self, instance_id: InstanceId) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
+    async def delete(
+        self, instance_id: InstanceId, *, is_automatic: bool = False
+    ) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
         """Free an instance on every node. Returns the bytes that each node freed, and the nodes that did not confirm.
 
-        This also ends a repair that is under way, and the requests that the instance serves or was to serve.
+        This also ends a repair that is under way. Unless the deletion `is_automatic`, it ends the requests that the instance
+        serves or was to serve.
 
         Raises:
             UnknownInstance: no live node announces it.
@@ -201,7 +297,7 @@ class PlannerClient:
                 f"no instance {instance_id[:64]!r}",
                 expected=f"one of {[i.instance_id for i in self._this_node.instances()] or 'none: nothing is placed'}",
             )
-        return await self._local_planner.delete(found[0])
+        return await self._local_planner.delete(found[0], is_automatic=is_automatic)
 
 
 def _failure_of(instance: Instance) -> MeshinferError:

@@ -87,6 +87,10 @@ ANNOUNCE_SECONDS = 5.0
 """How long a new placement may take to appear in the view. Gossip of a change takes milliseconds."""
 
 
+_Search = Callable[[frozenset[NodeId]], Awaitable[Candidates]]
+"""Finds candidates without the given silent nodes."""
+
+
 class _OldEpochLost(NoRoom):
     """No candidate could be placed, and a failed attempt has already replaced seats of the old epoch."""
 
@@ -111,10 +115,12 @@ class PlannerService:
         *,
         replaces: bool = False,
         pulls: bool = False,
+        evicted: Sequence[Instance] = (),
     ) -> Preview:
         """All plans and refusals for a model now. If it has such an instance, that one's memory counts as free.
 
         With `replaces`, the plans are those for `Place.replaces`: the memory of all instances that it would replace is free.
+        So is that of the `evicted` instances.
 
         If no node has the model, the plans are those that will be possible when it has been pulled from the hub. With `pulls`,
         the same holds if only some layers are missing.
@@ -123,7 +129,8 @@ class PlannerService:
         running = self._usable_instance(Place(model_id, workload, constraints, replaces=replaces))
         card = await self._with_draft(card, workload.draft, running)
         topology = self._this_node.mesh.topology()
-        for instance in (running,) if running else self._replaceable(model_id) if replaces else ():
+        own = (running,) if running else self.replaceable(model_id) if replaces else ()
+        for instance in (*own, *evicted):
             topology = with_memory_of(topology, instance.instance_id)
         comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
         held = as_if_everywhere(topology, card) if comes_from_hub else topology
@@ -149,7 +156,7 @@ class PlannerService:
         async with self._planning.hold(ask.model_id):
             if (existing := self._usable_instance(ask)) is not None:
                 return _placed(existing)
-            if ask.replaces and (running := self._replaceable(ask.model_id)):
+            if ask.replaces and (running := self.replaceable(ask.model_id)):
                 return await self._replace(ask, running)
             instance_id, old, epoch = self._unused_instance_id(ask)
             try:
@@ -162,6 +169,26 @@ class PlannerService:
                     if is_old and self._this_node.is_usable(current):
                         return _placed(current)  # it works for other origins, and the link of this one may recover
                 raise
+
+    async def fits(self, ask: Place, evicted: Sequence[Instance]) -> bool:
+        """Whether there would be a placement for `ask` without the `evicted` instances."""
+        info = await self._this_node.model_cards.get(ask.model_id)
+        card = await self._with_draft(info.card, ask.placement.draft if ask.placement else ask.workload.draft, None)
+        replaced = self.replaceable(ask.model_id) if ask.replaces else []
+        instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
+        freed = [each.instance_id for each in (*replaced, *evicted)]
+        try:
+            return bool((await self._candidates.best_first(ask, card, instance_id, None, frozenset(), freed))[0])
+        except NoRoom:  # only with nodes in back-off
+            return False
+
+    def idle_seconds(self, instance_id: InstanceId) -> float | None:
+        """For how long this node's seats of an instance have been idle; None if they are busy."""
+        return self._seats.idle_seconds(instance_id)
+
+    def is_unloaded(self, instance: Instance | Placed) -> bool:
+        """Whether a user has deleted `instance`."""
+        return self.is_deleted(instance) and not self._seats.was_deleted_automatically(instance.instance_id)
 
     def is_deleted(self, instance: Instance | Placed) -> bool:
         """Whether `instance` was deleted. It may still be in the view then, until its nodes have announced that."""
@@ -216,7 +243,8 @@ class PlannerService:
             return in_order, preview.refusals
 
         epoch = instance.epoch + 1
-        return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
+        fixed = _fixed_if(instance.placement.is_fixed, candidates)
+        return await self._place_best(instance.instance_id, epoch, fixed, is_repair=True, still_serving=instance)
 
     async def move(self, instance: Instance, plans: Sequence[Plan]) -> Placed:
         """Place the next epoch of a working instance as the first of `plans` that its nodes accept.
@@ -234,13 +262,15 @@ class PlannerService:
         epoch = instance.epoch + 1
         return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
 
-    async def delete(self, instance: Instance) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
+    async def delete(
+        self, instance: Instance, *, is_automatic: bool = False
+    ) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
         """Free an instance on every node. Returns the bytes that each node freed, and its nodes that did not confirm.
 
         All nodes with an open connection are told, since a repair that is under way may have leases on any of them. To
         connect to a thousand others would cost too much. The elected planner is told too, and releases those leases.
         """
-        deletion = Deletion(instance.instance_id, instance.epoch)
+        deletion = Deletion(instance.instance_id, instance.epoch, is_automatic)
         holders = set(instance.placement.node_ids)
         live = self._this_node.mesh.topology().by_id.keys()
         connected = live & {self._this_node.node_id, *self._this_node.transport.peers()}
@@ -295,8 +325,9 @@ class PlannerService:
 
         if others and (await candidates(frozenset()))[0]:
             for instance in others:
-                await self.delete(instance)
-        return await self._place_best(first.instance_id, first.epoch + 1, candidates, is_repair=True)
+                await self.delete(instance, is_automatic=True)
+        epoch = first.epoch + 1
+        return await self._place_best(first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True)
 
     async def _plan_and_place(self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None) -> Placed:
         info = await self._this_node.model_cards.get(ask.model_id)
@@ -310,7 +341,8 @@ class PlannerService:
             # Without its draft model, the instance serves again, with the same answers.
             return await self._candidates.best_first(ask, replace(card, draft=None), instance_id, old, silent)
 
-        return await self._place_best(instance_id, epoch, candidates, is_repair=old is not None)
+        fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates)
+        return await self._place_best(instance_id, epoch, fixed, is_repair=old is not None)
 
     async def _with_draft(self, card: ModelCard, wanted: str, present: Instance | None) -> ModelCard:
         """`card` with the draft model that is `wanted`, else with that of the `present` instance, if its files are left.
@@ -331,7 +363,7 @@ class PlannerService:
         self,
         instance_id: InstanceId,
         epoch: int,
-        candidates: Callable[[frozenset[NodeId]], Awaitable[Candidates]],
+        candidates: _Search,
         *,
         is_repair: bool,
         still_serving: Instance | None = None,
@@ -490,7 +522,7 @@ class PlannerService:
                 return instance
         return None
 
-    def _replaceable(self, model_id: ModelId) -> list[Instance]:
+    def replaceable(self, model_id: ModelId) -> list[Instance]:
         """The model's usable instances, the one with most sessions first. Of the others, only those without sessions."""
         usable = [each for each in self._not_deleted(model_id) if self._this_node.is_usable(each)]
         usable.sort(key=lambda each: -each.sessions)
@@ -525,6 +557,16 @@ class PlannerService:
         if self._this_node.mesh.is_resuming():
             raise PeerLost("this node has just resumed from suspend", do="ask another node to plan")
         return encode(await self.place(decode(Place, payload)))
+
+
+def _fixed_if(is_fixed: bool, search: _Search) -> _Search:
+    """`search`, with `Placement.is_fixed` set in its candidates."""
+
+    async def marked(silent: frozenset[NodeId]) -> Candidates:
+        plans, refusals = await search(silent)
+        return [replace(each, placement=replace(each.placement, is_fixed=is_fixed)) for each in plans], refusals
+
+    return marked
 
 
 def _placed(instance: Instance) -> Placed:

@@ -93,8 +93,8 @@ class SeatCalls:
         refused = [(index, answer) for index, answer in sorted(answers.items()) if not answer.granted]
         why = "; ".join(f"{self._this_node.called(placement.seats[index].node_id)}: {a.why}" for index, a in refused)
         newest = max((answer.newest_epoch for answer in answers.values()), default=0)
-        deleted = [answer.newest_epoch for _, answer in refused if answer.is_deleted]
-        deletion = Deletion(instance_id, max(deleted)) if deleted else None
+        deleted = [(answer.newest_epoch, answer.is_automatic) for _, answer in refused if answer.is_deleted]
+        deletion = Deletion(instance_id, *max(deleted)) if deleted else None
         return newest, Tried(why, epoch, frozenset(silent), deletion=deletion, is_stale=newest > 0)
 
     async def commit_all(self, placed: Placed, nodes: Collection[NodeId] = ()) -> Tried:

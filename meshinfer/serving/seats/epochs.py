@@ -44,8 +44,8 @@ class StaleEpoch(Refused):
 class DeletedMeanwhile(Refused):
     """The instance was deleted after this attempt to place it began; `deletion` is what this node knows of it."""
 
-    def __init__(self, key: SeatKey, void: int) -> None:
-        self.deletion = Deletion(key.instance_id, void - 1)
+    def __init__(self, key: SeatKey, void: int, is_automatic: bool = False) -> None:
+        self.deletion = Deletion(key.instance_id, void - 1, is_automatic)
         super().__init__(
             f"instance {key.instance_id} was deleted while it was being placed",
             expected=f"an attempt that begins above epoch {void}",
@@ -63,6 +63,8 @@ class _History:
     """Attempts that began at this epoch or an older one are void; 0 if the instance was never deleted."""
     deleted_until: float = 0.0
     """When they are not void any more."""
+    is_automatic: bool = False
+    """Of the latest deletion, as in `Deletion`."""
 
 
 class EpochBook:
@@ -76,7 +78,7 @@ class EpochBook:
         """Record that this epoch is used up."""
         self._remember(instance_id, epoch)
 
-    def delete(self, instance_id: InstanceId, epoch: int, now: float) -> int:
+    def delete(self, instance_id: InstanceId, epoch: int, now: float, is_automatic: bool = False) -> int:
         """Record that the instance was deleted when `epoch` was its last.
 
         Returns the highest void epoch: attempts to place the instance that began at it or an older one are void.
@@ -85,12 +87,18 @@ class EpochBook:
         # Another node may have reported a later deletion before.
         history.deleted = max(history.deleted, epoch + 1)
         history.deleted_until = now + DELETED_SECONDS
+        history.is_automatic = is_automatic
         return history.deleted
 
     def is_deleted(self, instance_id: InstanceId, begun_epoch: int, now: float) -> bool:
         """Whether an attempt that began at `begun_epoch` is void."""
         history = self._histories.get(instance_id)
         return history is not None and begun_epoch <= history.deleted and now < history.deleted_until
+
+    def was_automatic(self, instance_id: InstanceId) -> bool:
+        """Whether the instance's latest deletion was automatic."""
+        history = self._histories.get(instance_id)
+        return history is not None and history.is_automatic
 
     def next(self, instance_id: InstanceId) -> int:
         """The lowest epoch that this node does not know to be used up. A refused lease names the newest one."""

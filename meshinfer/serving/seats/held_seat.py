@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, RunnerProgress
 from meshinfer.topology.card import SeatReport, SeatState
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
 
@@ -72,6 +72,10 @@ class HeldSeat:
     """The runner process is up and loading."""
     loaded: bool = False
     watch: RunnerProgress = field(default_factory=RunnerProgress)
+    used_at: float = 0.0
+    """When it last had a session; before the first one, when it became ready."""
+    is_used: bool = False
+    """It has had a session."""
 
     @property
     def runs(self) -> bool:
@@ -103,16 +107,18 @@ class HeldSeat:
         return LOADING_FACTOR if self.is_loading else 1.0
 
     def holds_what(self, key: SeatKey, placement: Placement) -> bool:
-        """Whether the runner could serve that seat without loading anything again."""
+        """Whether the runner could serve that seat without loading anything again. The pool may have another size."""
         ours, theirs = self.placement.seats[self.key.seat_index], placement.seats[key.seat_index]
         reserved = (self.placement.context_tokens, self.placement.concurrency)
+        # A runner that has been in a group of MLX cannot join another.
+        can_link = placement.channel == DIRECT or reserved == (placement.context_tokens, placement.concurrency)
         has_draft = key.seat_index > 0 or placement.draft in {"", self.placement.draft}
         return (
             (self.is_warm or self.is_loading)
             and self.key.instance_id == key.instance_id
             and self.placement.model_digest == placement.model_digest
             and ours == theirs
-            and reserved == (placement.context_tokens, placement.concurrency)
+            and can_link
             and has_draft
         )
 

@@ -72,6 +72,9 @@ covers a laptop that restarts its agent. Raising it keeps memory from other mode
 AHEAD_SECONDS = 30.0
 """How long a seat that was loaded ahead waits for its epoch. The node that is leaving has 45 s in all. If it dies
 before the hand-over is done, a repair uses these layers within a few seconds."""
+UNUSED_SECONDS = 5.0
+"""How long an instance that has had no session yet counts as busy: the request that had it placed may still be preparing its
+grammar. Without this, two such requests could evict each other's models for ever."""
 MISSING_GRACE_SECONDS = 2.0
 """How long a live node's seat may be missing from this node's view: a node repeats its card this soon after a
 change."""
@@ -128,7 +131,9 @@ class SeatLedger:
         if self.is_deleted(key.instance_id, begun_epoch, now):
             # The deletion also covers this epoch, which other nodes may have granted already, and the next one, where
             # its repair would begin. Later epochs may be new requests.
-            raise DeletedMeanwhile(key, self._epochs.delete(key.instance_id, key.epoch, now))
+            is_automatic = self._epochs.was_automatic(key.instance_id)
+            void = self._epochs.delete(key.instance_id, key.epoch, now, is_automatic)
+            raise DeletedMeanwhile(key, void, is_automatic)
         held = self._seats.get(key)
         if held is not None and held.placement.placement_id == placement.placement_id and held.state != "failed":
             if held.state == "leased":
@@ -249,13 +254,13 @@ class SeatLedger:
     def delete(self, deletion: Deletion, now: float = 0.0) -> tuple[int, list[SeatEffect]]:
         """Free all seats of the instance, including those of a repair under way. Returns the bytes that this freed."""
         instance_id = deletion.instance_id
-        void = self._epochs.delete(instance_id, deletion.epoch, now)
+        void = self._epochs.delete(instance_id, deletion.epoch, now, deletion.is_automatic)
         freed = 0
         effects: list[SeatEffect] = []
         for seat in list(self._seats.values()):
             if seat.key.instance_id == instance_id and seat.begun_epoch <= void:
                 # This may be a repair that has reached a higher epoch. A repair of that one is void as well.
-                void = self._epochs.delete(instance_id, seat.key.epoch, now)
+                void = self._epochs.delete(instance_id, seat.key.epoch, now, deletion.is_automatic)
                 freed += seat.promised_bytes + seat.warm_bytes
                 effects += self._drop(seat, "deleted")
         return freed, effects
@@ -263,6 +268,9 @@ class SeatLedger:
     def is_deleted(self, instance_id: InstanceId, begun_epoch: int, now: float = 0.0) -> bool:
         """Whether the instance was deleted since a planner began to place it, at `begun_epoch`."""
         return self._epochs.is_deleted(instance_id, begun_epoch, now)
+
+    def was_deleted_automatically(self, instance_id: InstanceId) -> bool:
+        return self._epochs.was_automatic(instance_id)
 
     def saw_epoch(self, instance_id: InstanceId, epoch: int) -> None:
         """Record an epoch that another node has used."""
@@ -279,6 +287,11 @@ class SeatLedger:
         seat = self._seats.get(key)
         if seat is None or not seat.runs:
             return []
+        if isinstance(message, Heartbeat) and seat.state == "ready":
+            # A short session begins and ends between two heartbeats. Steps before the first decode step are the warm-up.
+            has_decoded = message.steps != seat.watch.steps and message.step_seconds > 0
+            if message.sessions or message.waiting or has_decoded:
+                seat.used_at, seat.is_used = now, True
         seat.watch = seat.watch.heard(message, now)
         if isinstance(message, Heartbeat) and seat.watch.is_stuck():  # also if it is cut: a repair could not use it
             what = f"its runner has been in one step for {message.busy_seconds:.0f} s"
@@ -313,6 +326,7 @@ class SeatLedger:
                 what = f"{message.what}{f'; expected {message.expected}' if message.expected else ''}"
                 return self.fail(key, f"{what}. {message.do}" if message.do else what, now, message.code)
         if seat.loaded and seat.state != "cut":
+            seat.used_at = seat.used_at if seat.state == "ready" else now
             seat.state = "ready" if seat.is_connected else "linking"
         return []
 
@@ -448,6 +462,14 @@ class SeatLedger:
     def held_bytes(self) -> int:
         """Promised memory, plus that of cut and superseded seats."""
         return sum(seat.promised_bytes + seat.warm_bytes for seat in self._seats.values())
+
+    def idle_seconds(self, instance_id: InstanceId, now: float) -> float | None:
+        """For how long the instance's seats here have been idle. None if they are busy, or about to be."""
+        seats = [seat for seat in self._seats.values() if seat.key.instance_id == instance_id and seat.promised_bytes]
+        for seat in seats:
+            if seat.state != "ready" or seat.sessions or (not seat.is_used and now < seat.used_at + UNUSED_SECONDS):
+                return None
+        return min((max(0.0, now - seat.used_at) for seat in seats), default=None)
 
     def reports(self) -> tuple[SeatReport, ...]:
         """One per seat, sorted, for this node's card."""

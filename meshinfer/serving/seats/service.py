@@ -10,7 +10,7 @@ A planner calls it over the network, or directly if it is this node.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
@@ -61,6 +61,8 @@ class SeatService:
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
         self._announcements = SeatAnnouncements()
+        self.on_deletion: Callable[[Deletion], Awaitable[None]] | None = None
+        """Called for each deletion of an instance, also of one without seats here."""
         for method, handler in (
             (LEASE, self._on_lease),
             (COMMIT, self._on_commit),
@@ -94,7 +96,8 @@ class SeatService:
             known = planner if planner in self._this_node.mesh.topology().by_id else None
             lapses = self._ledger.lease(key, lease.placement, need, trio.current_time(), lease.begun_epoch, known)
         except DeletedMeanwhile as error:
-            return LeaseAnswer(granted=False, newest_epoch=error.deletion.epoch, why=str(error), is_deleted=True)
+            epoch, is_automatic = error.deletion.epoch, error.deletion.is_automatic
+            return LeaseAnswer(False, newest_epoch=epoch, why=str(error), is_deleted=True, is_automatic=is_automatic)
         except StaleEpoch as error:
             return LeaseAnswer(granted=False, newest_epoch=error.newest, why=str(error))
         except MeshinferError as error:
@@ -135,11 +138,21 @@ class SeatService:
         """Free all seats of an instance. When this returns, their memory is free, and no repair can restore it."""
         freed, effects = self._ledger.delete(deletion, trio.current_time())
         await self.runners.perform(effects)
+        if self.on_deletion is not None:
+            await self.on_deletion(deletion)
         return Done(freed)
 
     def is_deleted(self, instance_id: InstanceId, begun_epoch: int) -> bool:
         """See `SeatLedger.is_deleted`."""
         return self._ledger.is_deleted(instance_id, begun_epoch, trio.current_time())
+
+    def was_deleted_automatically(self, instance_id: InstanceId) -> bool:
+        """Whether the instance's latest deletion was automatic (`Deletion.is_automatic`)."""
+        return self._ledger.was_deleted_automatically(instance_id)
+
+    def idle_seconds(self, instance_id: InstanceId) -> float | None:
+        """See `SeatLedger.idle_seconds`."""
+        return self._ledger.idle_seconds(instance_id, trio.current_time())
 
     def saw_epoch(self, instance_id: InstanceId, epoch: int) -> None:
         """See `SeatLedger.saw_epoch`."""

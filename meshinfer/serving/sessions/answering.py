@@ -3,6 +3,8 @@
     ask for a ready instance ── error ──▶ `Attempts` decides: end, or pause and begin again
       │ instance                    ▲
       ▼                             │
+    grow its KV cache pool if that is too small ◀── the pool is full ──┐
+      ▼                                                                │
     open a session there, with the log as its prompt, and pass its tokens on ── last token ──▶ done
 
 The log of an answer has its prompt, the generated ids and the seed: enough to continue on any nodes. Sampling depends
@@ -14,18 +16,20 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Literal
 
 import trio
 
-from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, PeerLost, QueueFull
-from meshinfer.base.ids import NodeId
+from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, NoRoom, PeerLost, QueueFull
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
-from meshinfer.serving.sessions.attempts import Attempts, FreePlaceElsewhere
+from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, FreePlaceElsewhere
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.sessions.warm_instances import WarmInstances
@@ -54,6 +58,8 @@ class Answering:
     planner: PlannerClient
     channels: RunnerChannels
     warm_instances: WarmInstances
+    progressed: Callable[[], None] = lambda: None
+    """Called for each sign of progress: of this request, or of those that it waits for."""
 
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request)
@@ -64,17 +70,41 @@ class Answering:
         Raises:
             MeshinferError: why there is no further attempt.
         """
+        with self.planner.eviction.claim() as wait_for:
+            await self._give_way()
+            await self._attempt_until_done(wait_for)
+
+    async def _give_way(self) -> None:
+        """Wait while older requests wait for this model's memory."""
+        watch = self.this_node.mesh.changes()
+        while self.planner.eviction.is_awaited(self.request.model_id):
+            self._waiting(Waiting("queued", 0.0))
+            with trio.move_on_after(KEEP_ALIVE_SECONDS):
+                await watch.changed()
+
+    async def _attempt_until_done(self, wait_for: Callable[[Collection[ModelId]], None]) -> None:
         attempts, mesh = self.attempts, self.this_node.mesh
         watch = mesh.changes()
         avoid, told = frozenset[NodeId](), ""
         while True:
             instance = None
             try:
-                instance = await self._ready_instance(avoid)
-                with self.planner.choice.used(instance):
-                    return await self._run_on(instance)
+                instance = await self._instance_with_room(avoid)
+                wait_for(())
+                with self.planner.choice.used(instance, attempts.wanted_tokens):
+                    if await self._run_on(instance):
+                        return
+                continue
             except MeshinferError as error:
-                pause = attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+                if isinstance(error, MemoryInUse):
+                    wait_for(error.models)
+                    self.progressed()
+                try:
+                    pause = attempts.failed(error, trio.current_time(), had_instance=instance is not None)
+                except NoRoom:
+                    if not await self._end_at_pool_end():
+                        raise
+                    return
                 what = error.what  # the advice in the full text is for clients
             if pause is None:
                 continue
@@ -82,7 +112,8 @@ class Answering:
                 text = "request %s was interrupted after %d tokens and will continue: %s"
                 log.info(text, self.request.session_id, len(attempts.log.emitted), what)
                 told = what
-            self.events.send_nowait(Waiting(pause.phase, 0.0))
+            is_planned = pause.phase == "repairing" and instance is not None and self._is_resized(instance)
+            self.events.send_nowait(Waiting("placing" if is_planned else pause.phase, 0.0))
             await trio.sleep(pause.seconds)
             with trio.move_on_after(pause.news_seconds):
                 await watch.changed()
@@ -91,8 +122,38 @@ class Answering:
             if instance and attempts.failures > 1:
                 avoid |= self.this_node.blocked_ends(instance.placement)
 
+    def _is_resized(self, instance: Instance) -> bool:
+        """Whether a larger pool has replaced the instance's epoch, and no node was lost."""
+        return self.this_node.is_reached(instance.placement) and any(
+            each.instance_id == instance.instance_id and each.placement.pool_tokens > instance.placement.pool_tokens
+            for each in self.this_node.instances()
+        )
+
+    async def _end_at_pool_end(self) -> bool:
+        """End an answer without a limit of its own whose pool cannot grow. False for other answers."""
+        last = self.attempts.log.instance
+        if last is None or not (self.attempts.is_at_pool_end and self.request.is_open_ended):
+            return False
+        if not any(map(self.this_node.is_usable, self.this_node.instances_of(self.request.model_id))):
+            return False
+        await self.events.send(Finished("length", last.placement.node_ids))
+        return True
+
+    async def _instance_with_room(self, avoid: frozenset[NodeId]) -> Instance:
+        """A ready instance whose pool holds the request's tokens."""
+        instance, needed = await self._ready_instance(avoid), self.attempts.least_tokens
+        is_needed = instance.placement.pool_tokens < needed
+        wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
+        if instance.placement.pool_tokens >= wanted:
+            return instance
+        await self.planner.growth.grow(self.request.model_id, wanted, avoid, is_needed=is_needed)
+        instance = await self._ready_instance(avoid)
+        if instance.placement.pool_tokens < needed:
+            raise PeerLost(f"{self.request.model_id} was placed again meanwhile, with a smaller KV cache")
+        return instance
+
     async def _ready_instance(self, avoid: frozenset[NodeId]) -> Instance:
-        """An instance on which the request can continue."""
+        """An instance on which the request can continue, perhaps after its pool has grown."""
         request, attempts, digest = self.request, self.attempts, self.attempts.log.model_digest
         workload = attempts.reservation(trio.current_time())
         return await self.planner.ready_instance(
@@ -100,18 +161,20 @@ class Answering:
             workload,
             self._waiting,
             avoid,
-            attempts.tokens if workload == request.workload else attempts.least_tokens,
+            attempts.least_tokens,
             Begun(digest, attempts.least_tokens, attempts.log.instance) if digest else None,
             self.warm_instances.find(request.model_id, request.prompt_ids),
         )
 
     def _waiting(self, sign: Waiting) -> None:
+        if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
+            self.progressed()
         # Once an answer was interrupted, its client sees planning as part of the repair.
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
-    async def _run_on(self, instance: Instance) -> None:
-        """Run the rest of the request on `instance`.
+    async def _run_on(self, instance: Instance) -> bool:
+        """Run the rest of the request on `instance`. Returns False if its pool is full before the answer is complete.
 
         Raises:
             PeerLost: the instance broke; the tokens that came until then are in the log.
@@ -119,8 +182,7 @@ class Answering:
         """
         request, attempts = self.request, self.attempts
         token_log, emitted = attempts.log, len(attempts.log.emitted)
-        tokens = max(attempts.least_tokens, min(attempts.tokens, instance.placement.context_tokens))
-        _check_context(request, tokens, instance)
+        tokens = min(attempts.tokens, instance.placement.pool_tokens)
         token_log.continue_on(instance.placement)
         token_log.instance = instance
         channels = await self.channels.get(instance)
@@ -133,13 +195,13 @@ class Answering:
             max_new_tokens=tokens - len(request.prompt_ids) - emitted,
             stop_token_ids=request.stop_token_ids,
             sampling=request.sampling,
-            resumed=attempts.is_interrupted,
+            resumed=attempts.is_interrupted or emitted > 0,
             has_grammar=bool(request.grammar),
             shares_caches=request.shares_caches,
             guesses=request.guesses,
             client=request.client,
         )
-        ended = False
+        attempts.is_at_pool_end = ended = False
         try:
             records = channels.open(session, request.grammar)
             if attempts.is_interrupted:
@@ -150,7 +212,11 @@ class Answering:
             ended = True
         finally:
             channels.end(request.session_id, cancel=not ended)
+        if reason == "length" and tokens < attempts.tokens:
+            attempts.filled_pool()
+            return False
         await self.events.send(Finished(reason, instance.placement.node_ids))
+        return True
 
     async def _relay(
         self, records: trio.MemoryReceiveChannel[ReceivedRecord], channels: InstanceChannels
@@ -172,15 +238,21 @@ class Answering:
                 except trio.EndOfChannel:
                     break
             if heard is not None:
+                self.progressed()
                 if reason := await self._take(*heard):
                     return reason
-                timeout, look_at = SILENCE_SECONDS, math.inf
-                continue
-            timeout = SILENCE_POLL_SECONDS
+                timeout, record = SILENCE_SECONDS, heard[1]
+                if not (isinstance(record, Prefilled) and record.waiting):
+                    look_at = math.inf
+                    continue
+            else:
+                timeout = SILENCE_POLL_SECONDS
             if trio.current_time() >= look_at and not emitted:
                 look_at += MOVE_SECONDS
                 if self.planner.choice.has_place_elsewhere(channels.instance):
                     raise FreePlaceElsewhere("another instance has a free place")
+            if heard is not None:
+                continue
             # A stopped machine keeps its sockets open. A silent session alone proves nothing: another one's long prompt
             # may be in front of it.
             if silent := self.this_node.mesh.doubtful().intersection(nodes):
@@ -197,6 +269,8 @@ class Answering:
     async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
         """Handle one record that `node` sent. Returns why the answer ends with it, or ''."""
         match record:
+            case Prefilled(waiting=True):
+                self.events.send_nowait(Waiting("queued", 0.0))
             case Prefilled(_, tokens, total):
                 self.events.send_nowait(Waiting("prefill", tokens / total if total else 1.0))
             case SessionFailed(_, code, what):
@@ -221,15 +295,3 @@ class Answering:
                     )
                     return record.finish
         return ""
-
-
-def _check_context(request: GenerateRequest, tokens: int, instance: Instance) -> None:
-    """Raises BadInput if prompt and answer, `tokens` together, exceed the reserved context."""
-    reserved = instance.placement.context_tokens
-    if tokens > reserved:
-        more = tokens - len(request.prompt_ids)
-        raise BadInput(
-            f"the prompt has {len(request.prompt_ids)} tokens and up to {more} more may be generated",
-            expected=f"at most {reserved} together, the context reserved for {instance.placement.model_id}",
-            do="shorten the prompt, lower max_tokens, or load the model with a larger --context",
-        )

@@ -4,14 +4,15 @@ Nothing else retries for a request: planners and runners answer once, and the cl
 
     reason of the failure                 a new request               an answer that was interrupted
     ────────────────────────────────────  ──────────────────────────  ─────────────────────────────────
-    no memory, or no node with the files  reserves less, then fails   reserves less, then waits for 8 s
+    no memory, or no node with the files  fails                       waits for 8 s
+    a busy model has the memory           waits for it                waits for it
     the queue of the instance is full     fails                       waits for a place
     the instance did not become ready     has it placed again; the third time, the reason for that counts
     a node, runner or channel was lost    continues in the next epoch, or on another instance
     another instance has a free place     moves there
     anything else                         fails
 
-A request also fails if seven attempts in a row bring no token in over ten seconds, and at its deadline (`service`).
+A request also fails if seven attempts in a row bring no token in over ten seconds, and at its time limits (`service`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
+from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.requests import GenerateRequest, NotReady
 from meshinfer.serving.sessions.token_log import TokenLog
 
@@ -31,9 +34,6 @@ whose files are not damaged. Raising it delays errors that all nodes have."""
 NO_ROOM_SECONDS = 8.0
 """How long an answer that has begun waits for free memory, with keep-alives to its client. A live node that was
 declared dead refutes that within seconds, and a restarted agent is back in five. A new request fails at once."""
-LESS_ROOM_SECONDS = 6.0
-"""After this long, such an answer accepts a smaller context. Not sooner, because other requests may need the old size,
-and a restarted agent may bring the memory back."""
 KEEP_ALIVE_SECONDS = 1.0
 """Interval of keep-alives to the client while a request waits for free memory. It tries again after each, and whenever
 the mesh changes. Also the time between two attempts at a full queue, where each answer that ends frees a place."""
@@ -69,11 +69,11 @@ class Attempts:
         self.log = TokenLog()
         self.is_interrupted = False
         """Something was lost since the request came."""
+        self.is_at_pool_end = False
+        """The answer has filled its pool, and continues when that has grown."""
         self.failures = 0
         """Attempts in a row that were interrupted without a token."""
         self._request = request
-        self._reservations: list[Workload] = []
-        """Smaller ones that are still to be tried before there counts as no memory."""
         self._unready = 0
         self._failing_since = 0.0
         self._no_room_since = math.inf
@@ -87,38 +87,33 @@ class Attempts:
 
     @property
     def least_tokens(self) -> int:
-        """The least context with which the answer can continue."""
+        """The smallest pool with which the answer can continue.
+
+        Most clients allow far more tokens than they get, so the pool grows with the answer. A measurement must not pause.
+        """
         request = self._request
-        return len(request.prompt_ids) + len(self.log.emitted) + 1 if request.is_open_ended else self.tokens
+        return len(request.prompt_ids) + len(self.log.emitted) + 1 if request.shares_caches else self.tokens
+
+    @property
+    def wanted_tokens(self) -> int:
+        """`least_tokens`, with space for a usual response."""
+        return min(self.tokens, self.least_tokens + HEADROOM_TOKENS)
 
     def reservation(self, now: float) -> Workload:
-        """What the next attempt reserves if it has to have the model placed.
+        """What the next attempt reserves if it has to have the model placed and memory is not short."""
+        del now
+        return self._request.workload
 
-        The full workload comes first, which other requests of the instance may need; then, as long as there is no memory,
-        what the last instance had, and then fewer sessions, down to this one alone. An interrupted answer first gives
-        the lost nodes time to come back.
-        """
-        if not self._reservations:
-            full, reserved, is_new = self._request.workload, self.log.reserved, not self.is_interrupted
-            found = [full]
-            if reserved is not None:
-                context = min(full.context_tokens, reserved.context_tokens)
-                found.append(Workload(context, min(full.concurrency, reserved.concurrency)))
-            if is_new or now >= self._no_room_since + LESS_ROOM_SECONDS:
-                context = max(self._request.least_context_tokens or full.context_tokens, self.least_tokens)
-                found += [Workload(context, full.concurrency // 2)] if is_new and full.concurrency > 2 else []
-                found.append(Workload(context, 1))
-            self._reservations = list(dict.fromkeys(found))
-        return self._reservations.pop(0)
+    def filled_pool(self) -> None:
+        """The session has ended at the end of its pool, before the answer's own limit."""
+        self.is_at_pool_end = True
+        self._no_room_since, self._unready = math.inf, 0
 
     def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:
         """The pause before the next attempt; None if it follows at once. Raises the error that ends the request.
 
         `had_instance`: there was a ready instance for the attempt.
         """
-        if isinstance(error, NoRoom) and self._reservations and not had_instance:
-            return None
-        self._reservations = []
         if isinstance(error, NotReady):
             self._unready += 1
             if self._unready < PLACING_TRIES:
@@ -128,11 +123,15 @@ class Attempts:
             case FreePlaceElsewhere():
                 self.log = TokenLog()  # it has no tokens, and is not bound to the old instance
                 return None
-            case NoRoom() | UnknownModel() if self.is_interrupted:  # the only node with the files may have been lost
+            case MemoryInUse():
+                self._unready = 0
+                return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+            # The only node with the files may have been lost.
+            case NoRoom() | UnknownModel() if self.is_interrupted or self.is_at_pool_end:
                 self._no_room_since = min(self._no_room_since, now)
                 if now < self._no_room_since + NO_ROOM_SECONDS:
-                    return Pause("repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            case QueueFull() if self.is_interrupted:  # the client may have read a part of the answer
+                    return Pause("repairing" if self.is_interrupted else "queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+            case QueueFull() if self.is_interrupted or self.is_at_pool_end:  # the client may have read a part
                 return Pause("queued", KEEP_ALIVE_SECONDS)
             case PeerLost():
                 self._interrupted(now, had_instance=had_instance)

@@ -41,6 +41,7 @@ from meshinfer.wire.records import (
     GrammarReady,
     OpenSession,
     OriginRecord,
+    Prefilled,
     SessionRecord,
     UseGrammar,
 )
@@ -52,6 +53,7 @@ CONNECT_SECONDS = 5.0
 handshake."""
 IDLE_SECONDS = 60.0
 """Unused channels are closed after this time; opening them takes about ten milliseconds."""
+_REPORTS_BUFFERED = 64
 
 ReceivedRecord = tuple[NodeId, SessionRecord]
 """A record, and the node whose runner sent it."""
@@ -111,7 +113,7 @@ class InstanceChannels:
         if self.lost:
             raise PeerLost(self.lost)
         # Room for one record per token and some progress reports, which are dropped if the channel is full.
-        send, receive = trio.open_memory_channel[ReceivedRecord](session.max_new_tokens + 64)
+        send, receive = trio.open_memory_channel[ReceivedRecord](session.max_new_tokens + _REPORTS_BUFFERED + 1)
         self._queues[session.session_id] = send
         if grammar:
             emitted_ids = session.token_ids[len(session.token_ids) - session.emitted :]
@@ -215,7 +217,8 @@ class InstanceChannels:
                         self._has_records.set()
                     continue
                 queue = self._queues.get(record.session_id)
-                if queue is not None:
+                # Progress reports must not take the space of tokens while a slow client reads.
+                if queue is not None and not (isinstance(record, Prefilled) and _is_behind(queue)):
                     try:
                         queue.send_nowait((node, record))
                     except trio.WouldBlock:
@@ -313,6 +316,10 @@ class RunnerChannels:
             ) from error
         self._this_node.blocked_paths.opened(node)
         return channel
+
+
+def _is_behind(queue: trio.MemorySendChannel[ReceivedRecord]) -> bool:
+    return queue.statistics().current_buffer_used >= _REPORTS_BUFFERED
 
 
 def _key_of(instance: Instance) -> InstanceKey:

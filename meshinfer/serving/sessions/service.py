@@ -6,6 +6,7 @@ Leaving the context of `Sessions.generate` cancels the request on every stage.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
@@ -130,17 +131,29 @@ class Sessions:
         self, request: GenerateRequest, events: EventStream, scope: trio.CancelScope, done: trio.Event
     ) -> None:
         error: MeshinferError | None = None
+        stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
+        total = trio.move_on_after(request.deadline_seconds or math.inf)
+        stall = trio.CancelScope()
+
+        def progressed() -> None:
+            stall.deadline = trio.current_time() + stall_seconds
+
         try:
-            with scope:
-                with trio.fail_after(request.deadline_seconds):
-                    await Answering(
-                        request, events, self._this_node, self._planner, self._channels, self._warm_instances
-                    ).run()
-        except trio.TooSlowError:
-            error = DeadlineExceeded(
-                f"the request took longer than {request.deadline_seconds:.0f} s",
-                do="ask for less, or raise the deadline",
-            )
+            with scope, total, stall:
+                progressed()
+                await Answering(
+                    request, events, self._this_node, self._planner, self._channels, self._warm_instances, progressed
+                ).run()
+            if total.cancelled_caught:
+                error = DeadlineExceeded(
+                    f"the request took longer than {request.deadline_seconds:.0f} s",
+                    do="ask for less, or raise the setting request_deadline_seconds",
+                )
+            elif stall.cancelled_caught:
+                error = DeadlineExceeded(
+                    f"the request made no progress for {stall_seconds:.0f} s",
+                    do="run `meshinfer doctor`, then try again",
+                )
         except MeshinferError as failure:
             error = failure
         finally:

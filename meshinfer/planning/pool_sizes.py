@@ -1,0 +1,69 @@
+"""Sizes of an instance's KV cache pool: which ones to try, and the longest conversation that the mesh can hold. Pure.
+
+The pool has `context_tokens × concurrency` tokens, and one session may take all of it. So a smaller pool keeps its slots
+for concurrent sessions and reserves fewer tokens for each. A single slot is the last resort: it saves the padding of
+batches, and the sliding windows and recurrent states of the other slots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from meshinfer.planning.fitting_context import CONTEXT_STEP, context_that_fits
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.card import NodeCard
+
+HEADROOM_TOKENS = 256
+"""Space for the response that a session should have when it starts. A longer response grows the pool later."""
+GROWTH = 2
+"""A pool grows to this multiple of what is needed, if memory allows. Raising it takes memory from other models; lowering it
+pauses the instance's sessions more often."""
+LONGEST_CONTEXT = 2**20
+"""The limit for models whose config names none."""
+
+
+def context_limit(card: ModelCard) -> int:
+    """The longest conversation that the model supports."""
+    return card.max_context_tokens or LONGEST_CONTEXT
+
+
+def usual_context(card: ModelCard, context_tokens: int) -> int:
+    """`context_tokens`, or less if the model does not support that many."""
+    return min(context_tokens, context_limit(card))
+
+
+def pool_sizes(workload: Workload, tokens: int, limit: int) -> list[Workload]:
+    """Reservations like `workload` whose pool holds `tokens`, in the order of preference.
+
+    The first is `workload` itself if that is large enough. `limit` is the model's context limit.
+    """
+    first = workload.pool_tokens
+    if tokens > first:
+        first = min(GROWTH * tokens, max(limit, tokens))
+    halves = (first >> shift for shift in range(1, first.bit_length()))
+    sizes = {first, *halves, tokens * 5 // 4, tokens + HEADROOM_TOKENS, tokens}
+    descending = sorted((size for size in sizes if max(1, tokens) <= size <= first), reverse=True)
+    found = [_with_pool(workload, size, limit) for size in descending]
+    one_slot = replace(workload, concurrency=1)
+    if workload.concurrency > 1:
+        # The usual context in one slot comes before smaller pools with all slots.
+        at = sum(each.pool_tokens >= workload.context_tokens for each in found)
+        found[at:at] = [one_slot] if tokens <= workload.context_tokens else []
+        found.append(_with_pool(one_slot, max(1, tokens), limit))
+    return [each for each in dict.fromkeys(found) if each.pool_tokens >= tokens]
+
+
+def _with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
+    context = -(-pool_tokens // (workload.concurrency * CONTEXT_STEP)) * CONTEXT_STEP
+    most = workload.context_tokens if pool_tokens <= workload.pool_tokens else limit
+    return replace(workload, context_tokens=min(context, most))
+
+
+def longest_context(card: ModelCard, nodes: Iterable[NodeCard], prefill_chunk_tokens: int) -> int:
+    """The longest single conversation that the free memory of `nodes` holds, up to the model's limit. 0: none."""
+    largest_first = sorted(nodes, key=lambda node: -node.memory_free_bytes)[: card.layer_count]
+    limit = context_limit(card)
+    above = Workload(limit + CONTEXT_STEP, 1)
+    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens))

@@ -1,0 +1,231 @@
+"""Unloads idle models when another one needs their memory, least recently used first, on any nodes.
+
+    origin ── idle? ──▶ first stage of every other unpinned instance
+           ◀─ seconds ─
+    origin plans with the memory of more and more of them, until the model fits
+           ── evict ──▶ first stage of each that is needed: it deletes its instance if that is still idle
+
+The first stage decides because it knows about sessions at once; cards report them seconds late. Idle times are durations, so
+the nodes' clocks need not agree.
+
+If the model only fits in the memory of busy instances, the request waits, and its origin names their models on its card
+(`NodeCard.awaited`). All nodes then hold new requests for these models back. Otherwise a model that is never idle would
+starve the others.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, NoRoom, UnknownModel
+from meshinfer.base.ids import InstanceId, ModelId
+from meshinfer.base.polling import wait_until
+from meshinfer.planning.plan import Preview
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.reachability import while_within_reach
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import EVICT, IDLE_TIME, IdleTime, InstanceRef, Place
+
+log = logging.getLogger(__name__)
+
+SETTLE_SECONDS = 0.6
+"""How long a first stage waits before it reports its instance as busy. Runners report their sessions every 0.25 s, and a
+client often asks another model right after a response."""
+EVICT_SECONDS = 10.0
+"""Timeout for an eviction: the runners of all nodes have to exit, and the cards have to show the free memory."""
+POLL_SECONDS = 0.05
+
+
+class MemoryInUse(NoRoom):
+    """The model fits without `instances`, as soon as the `busy` ones among them are idle."""
+
+    def __init__(self, model_id: ModelId, instances: Sequence[Instance], busy: Sequence[Instance]) -> None:
+        self.instances = instances
+        self.models = frozenset(each.placement.model_id for each in busy)
+        names = ", ".join(sorted(self.models))
+        super().__init__(f"{model_id} needs the memory of {names}, which is in use", do="try again when that is idle")
+
+
+class Eviction:
+    """Frees memory for this node's requests, and evicts instances whose first stage is here."""
+
+    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+        self._this_node = this_node
+        self._planner = planner
+        self._claims: dict[object, set[ModelId]] = {}
+        """For each request of this node, the models whose memory it waits for."""
+        this_node.transport.serve(IDLE_TIME, partial(self._on_call, IDLE_TIME))
+        this_node.transport.serve(EVICT, partial(self._on_call, EVICT))
+
+    # --- the origin -----------------------------------------------------------------------------
+
+    def evictable(self, model_id: ModelId) -> list[Instance]:
+        """Instances that may have to make way for a model: those of other models that no node pins."""
+        pinned = self._this_node.pinned()
+        return [each for each in self._others(model_id) if each.placement.model_id not in pinned]
+
+    def holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
+        """The instances of other models that hold memory, with their epochs."""
+        return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
+
+    async def victims(self, asks: Sequence[Place]) -> tuple[Place, list[Instance]] | None:
+        """The first of `asks` that fits without some idle instances, and those instances. None if none fits even so.
+
+        Raises:
+            MemoryInUse: one fits only without busy instances.
+            NoRoom: one fits only without pinned models.
+        """
+        model_id, smallest = asks[0].model_id, asks[-1]
+        others, evictable = self._others(model_id), self.evictable(model_id)
+        if not await self._planner.fits(smallest, evictable):
+            if len(evictable) < len(others) and await self._planner.fits(smallest, others):
+                pinned = ", ".join(sorted({each.placement.model_id for each in others if each not in evictable}))
+                raise NoRoom(f"{model_id} does not fit beside the pinned {pinned}", do="unload that, or add a node")
+            return None
+        times = await self._idle_times(evictable)
+        in_order = sorted(
+            (each for each in evictable if each.instance_id in times),
+            key=lambda each: (not times[each.instance_id].is_idle, -times[each.instance_id].seconds, each.sessions),
+        )
+        idle = [each for each in in_order if times[each.instance_id].is_idle]
+        for ask in asks:
+            if (found := await self._fewest(ask, idle)) is not None:
+                return ask, found
+        if found := await self._fewest(smallest, in_order):
+            raise MemoryInUse(model_id, found, [each for each in found if each not in idle])
+        return None
+
+    async def preview(self, ask: Place) -> Preview:
+        """The plans for `ask` in free memory; if there are none, those after the evictions that a load would make."""
+        plans_without = partial(
+            self._planner.preview, ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces
+        )
+        preview, victims = await plans_without(), self.evictable(ask.model_id)
+        if preview.plans or not victims:
+            return preview
+        try:
+            if found := await self.victims([ask]):
+                victims = found[1]
+        except MemoryInUse as error:
+            victims = list(error.instances)
+        except (NoRoom, UnknownModel):  # pinned models are in the way, or the model is only on the hub
+            pass
+        preview = await plans_without(evicted=victims)
+        models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
+        return replace(preview, evicts=models) if preview.plans else preview
+
+    async def evict(self, victims: Sequence[Instance], for_model: ModelId) -> None:
+        """Delete `victims`, and wait until this node sees their memory free.
+
+        Raises:
+            MemoryInUse: one of them has become busy.
+        """
+        for victim in victims:
+            log.info("%s is idle and makes way for %s", victim.placement.model_id, for_model)
+            answer = await self._ask(victim, EVICT)
+            if answer is not None and not answer.is_idle:
+                raise MemoryInUse(for_model, victims, [victim])
+        gone = {(each.instance_id, each.epoch) for each in victims}
+        with trio.move_on_after(EVICT_SECONDS):
+            await wait_until(
+                lambda: gone.isdisjoint((each.instance_id, each.epoch) for each in self._this_node.instances()),
+                POLL_SECONDS,
+            )
+
+    def _others(self, model_id: ModelId) -> list[Instance]:
+        """Instances of other models that hold memory."""
+        return [
+            each
+            for each in self._this_node.instances()
+            if each.placement.model_id != model_id and any(report and report.promised_bytes for report in each.reports)
+        ]
+
+    async def _fewest(self, ask: Place, in_order: Sequence[Instance]) -> list[Instance] | None:
+        """The earliest of `in_order` without which `ask` fits; None if all of them are not enough."""
+        chosen = list(in_order)
+        if not await self._planner.fits(ask, chosen):
+            return None
+        for spared in reversed(in_order):
+            rest = [each for each in chosen if each is not spared]
+            if await self._planner.fits(ask, rest):
+                chosen = rest
+        return chosen
+
+    async def _idle_times(self, instances: Sequence[Instance]) -> dict[InstanceId, IdleTime]:
+        """Omits instances whose first stage does not answer."""
+        found: dict[InstanceId, IdleTime] = {}
+
+        async def ask(instance: Instance) -> None:
+            if (answer := await self._ask(instance, IDLE_TIME)) is not None:
+                found[instance.instance_id] = answer
+
+        async with trio.open_nursery() as nursery:
+            for instance in instances:
+                nursery.start_soon(ask, instance)
+        return found
+
+    async def _ask(self, instance: Instance, method: str) -> IdleTime | None:
+        node, ref = instance.placement.seats[0].node_id, InstanceRef(instance.instance_id)
+        if node == self._this_node.node_id:
+            return await self._answer(method, ref)
+        timeout = EVICT_SECONDS if method == EVICT else SETTLE_SECONDS + self._this_node.settings.call_timeout_seconds
+        call = partial(self._this_node.mesh.call, node, method, encode(ref), timeout)
+        try:
+            return decode(IdleTime, await while_within_reach(self._this_node, node, call))
+        except MeshinferError as error:  # lost, or of a release without eviction
+            log.info("%s cannot be evicted now: %s", instance.placement.model_id, error)
+            return None
+
+    # --- waiting for busy models ----------------------------------------------------------------
+
+    @contextmanager
+    def claim(self) -> Generator[Callable[[Collection[ModelId]], None]]:
+        """Yields a function that announces the models whose memory a request waits for, until it is called with none."""
+        key = object()
+
+        def wait_for(models: Collection[ModelId]) -> None:
+            before = self._claims.pop(key, ())
+            if models:
+                self._claims[key] = {*before, *models}
+            if models or before:
+                self._this_node.announce(awaited=tuple(sorted(set[ModelId]().union(*self._claims.values())))[:64])
+
+        try:
+            yield wait_for
+        finally:
+            wait_for(())
+
+    def is_awaited(self, model_id: ModelId) -> bool:
+        """Whether a request on any node waits for this model's memory."""
+        return any(model_id in card.awaited for card in self._this_node.mesh.topology().nodes)
+
+    # --- the first stage ------------------------------------------------------------------------
+
+    async def _on_call(self, method: str, _peer: object, payload: bytes) -> bytes:
+        return encode(await self._answer(method, decode(InstanceRef, payload)))
+
+    async def _answer(self, method: str, ref: InstanceRef) -> IdleTime:
+        """For how long the instance has been idle. For EVICT, it is deleted if it is idle."""
+
+        def idle_seconds() -> float | None:
+            return self._planner.idle_seconds(ref.instance_id)
+
+        with trio.move_on_after(SETTLE_SECONDS):
+            await wait_until(lambda: idle_seconds() is not None, POLL_SECONDS)
+        seconds = idle_seconds()
+        if seconds is None:
+            return IdleTime(is_idle=False)
+        if method == EVICT:
+            for instance in self._this_node.instances():
+                if instance.instance_id == ref.instance_id:
+                    with trio.CancelScope(shield=True):  # a deletion that reaches only some nodes would be repaired
+                        await self._planner.delete(instance, is_automatic=True)
+        return IdleTime(is_idle=True, seconds=seconds)

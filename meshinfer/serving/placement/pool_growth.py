@@ -1,0 +1,139 @@
+"""Grows an instance's KV cache pool when its sessions need more.
+
+A larger pool is the instance's next epoch. The origin tries, in this order:
+
+    1. the same seats with larger leases: the runners keep their weights and their prefix cache
+    2. the same after evicting idle models
+    3. a new placement, on any nodes and with other cuts, then the same after evicting
+
+Running sessions are reopened in the new epoch, as after a failover.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial, reduce
+
+from meshinfer.base.errors import BadInput, NoRoom, Refused
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.locks import Locks
+from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.requests import NotReady
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import DIRECT, Placement
+from meshinfer.wire.messages import Place, Placed
+
+log = logging.getLogger(__name__)
+
+
+class PoolGrowth:
+    """Grows pools for this node's requests.
+
+    Args:
+        place_first: places the first of some requests that fits; evicts idle models if its second argument is true.
+    """
+
+    def __init__(
+        self,
+        this_node: ThisNode,
+        planner: PlannerService,
+        place_first: Callable[[Sequence[Place], bool], Awaitable[Placed]],
+    ) -> None:
+        self._this_node = this_node
+        self._planner = planner
+        self._place_first = place_first
+        self._growing = Locks[ModelId]()
+        self._longest: dict[ModelId, tuple[Hashable, int]] = {}
+        """By model, the memory of the nodes at the last request, and the longest context that it holds."""
+
+    async def usable_context(self, model_id: ModelId) -> int:
+        """The longest conversation to which the model's pool can grow, if all unpinned models make way.
+
+        If the model does not fit at all, this is its own limit: a request then gets the planner's refusal, with the numbers.
+        """
+        card = (await self._this_node.model_cards.get(model_id)).card
+        instances, kept = self._this_node.instances(), self._this_node.pinned() - {model_id}
+        freed = [each.instance_id for each in instances if each.placement.model_id not in kept]
+        nodes = [
+            reduce(NodeCard.with_freed, freed, node)
+            for node in self._this_node.mesh.topology().nodes
+            if not node.takes_nothing
+        ]
+        key = (card.digest, *((each.node_id, each.memory_free_bytes) for each in nodes))
+        known_for, longest = self._longest.get(model_id, ((), 0))
+        if known_for != key:
+            chunk_tokens = self._this_node.settings.prefill_chunk_tokens
+            longest: int = await self._this_node.in_thread(partial(longest_context, card, nodes, chunk_tokens))
+            self._longest[model_id] = key, longest
+        own = (each for each in instances if each.placement.model_id == model_id and each.state != "broken")
+        limit = context_limit(card)
+        return min(limit, max([longest, *(each.placement.pool_tokens for each in own)]) or limit)
+
+    async def grow(self, model_id: ModelId, tokens: int, avoid: frozenset[NodeId], *, is_needed: bool) -> None:
+        """Give an instance of the model a pool of at least `tokens`. Does nothing if one has it, or if there is none.
+
+        Unless it `is_needed`, only the first step is tried, and lack of memory is no error.
+
+        Raises:
+            BadInput: the model does not support that many. NoRoom, MemoryInUse: there is no memory for them.
+            NotReady: the instance was deleted meanwhile.
+        """
+        limit = context_limit((await self._this_node.model_cards.get(model_id)).card)
+        if is_needed and tokens > limit:
+            raise BadInput(f"the conversation has {tokens} tokens", expected=f"at most {limit}", do="shorten it")
+        async with self._growing.hold(model_id):
+            running = self._planner.replaceable(model_id)
+            if not running or any(each.placement.pool_tokens >= tokens for each in running):
+                return
+            same_seats, anywhere = _asks(running[0].placement, tokens, limit, avoid)
+            try:
+                if is_needed:
+                    await self._grown(await self._either(same_seats, anywhere))
+                elif same_seats:
+                    with suppress(NoRoom):
+                        await self._grown(await self._place_first(same_seats, False))
+            except Refused as error:
+                raise NotReady(error) from error
+
+    async def _either(self, same_seats: Sequence[Place], anywhere: Sequence[Place]) -> Placed:
+        try:
+            return await self._place_first(same_seats, True)
+        except NoRoom as first:
+            try:
+                return await self._place_first(anywhere, True)
+            except NoRoom as second:
+                raise first if isinstance(first, MemoryInUse) else second from None
+
+    async def _grown(self, placed: Placed) -> None:
+        log.info("the KV cache of %s holds %d tokens now", placed.placement.model_id, placed.placement.pool_tokens)
+        await self._planner.wait_until_in_view(placed)
+
+
+def _asks(old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId]) -> tuple[list[Place], list[Place]]:
+    """Requests for a larger pool on the same seats, and on any nodes; each list with the largest pool first."""
+    sizes = pool_sizes(Workload(old.context_tokens, old.concurrency, draft=old.draft), tokens, limit)
+    out_of_reach = tuple(sorted(avoid))[:256]
+    ask = Place(
+        old.model_id,
+        Workload(),
+        Constraints.like(old),
+        out_of_reach=out_of_reach,
+        replaces=True,
+        least_pool_tokens=tokens,
+        is_fixed=old.is_fixed,
+    )
+    # Direct channels, because a runner that has been in a group of MLX cannot join another.
+    same_seats = [
+        replace(ask, workload=each, placement=replace(old, context_tokens=each.context_tokens, channel=DIRECT))
+        for each in sizes
+        if each.concurrency == old.concurrency
+    ]
+    without_draft = [replace(each, draft="") for each in sizes[-1:] if each.draft]
+    return same_seats, [replace(ask, workload=each) for each in (*sizes, *without_draft)]

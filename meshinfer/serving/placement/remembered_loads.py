@@ -1,0 +1,154 @@
+"""Remembers what the user has loaded through this node, and loads it again after a restart.
+
+    event                               the entry in `loads.json`
+    ──────────────────────────────────  ────────────────────────────────────────────────────────────────
+    `meshinfer load`                    is written: the model with its options, wanted in memory
+    evicted, or idle for `keep_alive`   keeps the options for the model's next request; no longer wanted
+    `meshinfer unload`, on any node     is deleted
+
+A wanted model without an instance is placed when the mesh has changed since the last try: its nodes may start in any order.
+Pinned models are wanted from the start.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass, replace
+
+import msgspec
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.files import write_atomically
+from meshinfer.base.ids import ModelId, instance_id_for
+from meshinfer.base.units import MIB
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.messages import Deletion, Place
+
+log = logging.getLogger(__name__)
+
+FILE_NAME = "loads.json"
+MISSING_SECONDS = 3.0
+"""How long a wanted model must lack an instance before it is placed. After a start, other nodes appear within this time, and
+they may serve it already."""
+MEMORY_STEP_BYTES = 256 * MIB
+"""A smaller change of a node's memory is no reason to try again."""
+REPLICAS = 16
+"""Deletions name an instance, not its model. They are recognised for this many instances of a model."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Load:
+    ask: Place
+    is_wanted: bool = True
+
+
+class RememberedLoads:
+    """The loads of this node's user; `run` restores them."""
+
+    def __init__(self, this_node: ThisNode) -> None:
+        self._this_node = this_node
+        self._path = this_node.settings.home / FILE_NAME
+        self._loads = {each.ask.model_id: each for each in self._read()}
+        self._pinned = set(this_node.settings.pinned_models)
+        """Pinned models that the user has not unloaded since the start."""
+        self._changed = trio.Event()
+        self._writing = trio.Lock()
+
+    def options_for(self, model_id: ModelId) -> Place | None:
+        """How the user has loaded this model."""
+        load = self._loads.get(model_id)
+        return load.ask if load else None
+
+    async def remember(self, ask: Place) -> None:
+        self._loads[ask.model_id] = _Load(replace(ask, replaces=False))
+        self._changed.set()
+        await self._write()
+
+    async def deleted(self, deletion: Deletion) -> None:
+        """Call this for every deletion of an instance."""
+        for model_id in {*self._loads, *self._pinned}:
+            if deletion.instance_id not in (instance_id_for(model_id, replica) for replica in range(REPLICAS)):
+                continue
+            has_other = any(each.instance_id != deletion.instance_id for each in self._serving(model_id))
+            if has_other and deletion.is_automatic:
+                continue
+            self._pinned.discard(model_id)
+            if load := self._loads.pop(model_id, None):
+                if deletion.is_automatic:
+                    self._loads[model_id] = replace(load, is_wanted=False)
+                await self._write()
+
+    async def run(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
+        """Call `load` for wanted models that have no instance, until cancelled."""
+        watch = self._this_node.mesh.changes()
+        missing_since: dict[ModelId, float] = {}
+        tried_with: dict[ModelId, Hashable] = {}
+        while True:
+            if not self._wanted():
+                self._changed = trio.Event()
+                await self._changed.wait()
+            now, due_at = trio.current_time(), math.inf
+            missing_since = {each: missing_since.get(each, now) for each in self._wanted() if not self._serving(each)}
+            for model_id in self._wanted():
+                if any(each.state == "ready" for each in self._serving(model_id)):
+                    tried_with.pop(model_id, None)
+            for model_id, since in missing_since.items():
+                if now < since + MISSING_SECONDS:
+                    due_at = min(due_at, since + MISSING_SECONDS)
+                elif tried_with.get(model_id) != (state := self._mesh_state(model_id)):
+                    if await self._restore(model_id, load):
+                        tried_with[model_id] = state
+                    missing_since[model_id] = due_at = trio.current_time()
+                    break  # the view has changed meanwhile
+            with trio.move_on_at(due_at):
+                await watch.changed()
+
+    async def _restore(self, model_id: ModelId, load: Callable[[ModelId], Awaitable[object]]) -> bool:
+        """Returns False if another try may succeed without a change of the mesh."""
+        if self._this_node.is_draining:
+            return True
+        try:
+            await load(model_id)
+        except MemoryInUse:
+            return False
+        except MeshinferError as error:
+            log.info("%s is not loaded yet: %s", model_id, error)
+        return True
+
+    def _wanted(self) -> list[ModelId]:
+        """Pinned models first."""
+        loaded = (model_id for model_id, load in self._loads.items() if load.is_wanted)
+        return list(dict.fromkeys([*sorted(self._pinned), *loaded]))
+
+    def _serving(self, model_id: ModelId) -> list[Instance]:
+        return self._this_node.instances_of(model_id)
+
+    def _mesh_state(self, model_id: ModelId) -> Hashable:
+        """What decides whether the model can be placed."""
+        holders = self._this_node.model_cards.holders(model_id)
+        return frozenset(
+            (card.node_id, card.incarnation, card.memory_usable_bytes // MEMORY_STEP_BYTES, holders.get(card.node_id))
+            for card in self._this_node.mesh.topology().nodes
+        )
+
+    def _read(self) -> list[_Load]:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=list[_Load])
+        except FileNotFoundError:
+            return []
+        except (OSError, msgspec.MsgspecError) as error:
+            log.warning("%s cannot be read, so no model is loaded again: %s", self._path, error)
+            return []
+
+    async def _write(self) -> None:
+        async with self._writing:
+            content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
+            try:
+                await trio.to_thread.run_sync(write_atomically, self._path, content)
+            except OSError as error:
+                log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
