@@ -7,8 +7,10 @@ way, the stages work on the others.
     inserted ──chunks of its prompt──▶ in a micro-batch ──one token per forward pass──▶ removed
 
 A prompt is read alone, in chunks, on a cache of its own; several prompts take turns. Its last token is the first input of
-the micro-batch that it joins. Between two forward passes of a micro-batch comes one chunk at most, unless the micro-batch is
-still on its way: so a long prompt delays nobody's next token by more than a chunk.
+the micro-batch that it joins. The caller chooses whose turn it is (`pipeline.fair_share`).
+
+All rows of a micro-batch are padded to its longest, which costs memory and time. So sessions of very different lengths stay
+in separate micro-batches, also beyond the wanted number, and padding only takes memory that no session needs.
 
 A micro-batch of one session may also contain guesses of the tokens after the next one, from its own text
 (`engine.prompt_lookup`) or from a draft model. The last stage confirms them as far as they are right, and the others are cut
@@ -22,14 +24,19 @@ step on it is still on its way.
 from __future__ import annotations
 
 import itertools
+import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal
 
 import mlx.core as mx
 
 from meshinfer.engine.prompt_lookup import PromptLookup
 from meshinfer.wire.steps import CacheOperation
+
+MOST_PADDING_TOKENS = 2048
+"""Padding that a row may have, or half its length if that is more. A further micro-batch reads the weights once more, which
+takes as long as attending to 6,000 tokens (135M parameters) to 30,000 (8B)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +58,7 @@ class CacheHandle:
     number: int
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Prompt:
     """A sequence whose prompt has not been read yet."""
 
@@ -87,27 +94,37 @@ class _Row:
 
 @dataclass(eq=False, slots=True)
 class _MicroBatch:
-    cache: int = 0
-    rows: list[_Row] = field(default_factory=list[_Row])
+    cache: int
+    rows: list[_Row]
     ran_at: int = 0
     """Number of its latest forward pass."""
 
     @property
     def is_ready(self) -> bool:
-        return bool(self.rows) and all(row.token is not None for row in self.rows)
+        return all(row.token is not None for row in self.rows)
+
+    @property
+    def sessions(self) -> tuple[int, ...]:
+        return tuple(row.session for row in self.rows)
+
+
+def _padding(rows: Sequence[_Row]) -> int:
+    positions = [row.position for row in rows]
+    return len(rows) * max(positions) - sum(positions)
 
 
 class MicroBatches:
     """Decides about the forward passes of all sequences.
 
     Args:
-        micro_batches: their maximum number. One is best if nothing is gained by having several on their way, because a
+        micro_batches: their wanted number. One is best if nothing is gained by having several on their way, because a
             forward pass reads the weights once for all its sequences.
-        prompts_at_once: maximum number of prompts that take turns. Further ones wait.
+        prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
         chunk_tokens: usual number of prompt tokens per forward pass.
         guesses: whether forward passes may contain guesses. The caches must be able to drop their last tokens.
         draft: guesses the next tokens of a session, given all of its tokens. It is asked if there is only one sequence, whose
             text does not repeat itself: with several, its work would delay the others.
+        spare_tokens: tells how many tokens of the KV pool all padding together may take.
     """
 
     def __init__(
@@ -118,8 +135,12 @@ class MicroBatches:
         chunk_tokens: int,
         guesses: bool = False,
         draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
+        spare_tokens: Callable[[], int] = lambda: sys.maxsize,
     ) -> None:
-        self._micro_batches = [_MicroBatch() for _ in range(micro_batches)]
+        self._wanted_batches = micro_batches
+        self._spare_tokens = spare_tokens
+        self._micro_batches: list[_MicroBatch] = []
+        """None of them is empty."""
         self._prompts: list[_Prompt] = []
         """The first `prompts_at_once` take turns."""
         self._prompts_at_once = prompts_at_once
@@ -146,7 +167,17 @@ class MicroBatches:
     @property
     def in_use(self) -> int:
         """Number of micro-batches with sequences."""
-        return sum(bool(each.rows) for each in self._micro_batches)
+        return len(self._micro_batches)
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """For each sequence, the number of its tokens in the cache."""
+        rows = (row for each in self._micro_batches for row in each.rows)
+        return {one.session: one.position for one in (*self._prompts, *rows)}
+
+    @property
+    def padding_tokens(self) -> int:
+        return sum(_padding(each.rows) for each in self._micro_batches)
 
     @property
     def only(self) -> tuple[int, Sequence[int]] | None:
@@ -200,7 +231,7 @@ class MicroBatches:
             if prompt.session in sessions and (cache := prompt.batch or prompt.single):
                 self._log("free", cache)
         self._prompts = [prompt for prompt in self._prompts if prompt.session not in sessions]
-        for each in self._micro_batches:
+        for each in list(self._micro_batches):
             if any(row.session in sessions for row in each.rows):
                 self._keep_rows(each, [index for index, row in enumerate(each.rows) if row.session not in sessions])
 
@@ -218,26 +249,48 @@ class MicroBatches:
 
     # --- forward passes -------------------------------------------------------------------------
 
-    def next_tokens(self, *, waited_for_prompt: bool = False) -> Forward | None:
-        """One token for each sequence of the micro-batch that has waited longest. None if none is ready.
+    def regroup(self) -> None:
+        """Let prefilled sequences join micro-batches, and bring these to their wanted number and to equal sizes."""
+        self._join_read()
+        self._merge()
+        if not self._prompts:
+            self._balance()
+
+    def ready(self, *, waited_for_prompt: bool = False) -> list[tuple[int, ...]]:
+        """The sessions of each micro-batch that can run, the one that has waited longest first.
 
         With `waited_for_prompt`, only those count that have not run since the latest chunk of a prompt.
         """
-        self._join_read()
-        if not self._prompts:
-            self._balance()
-        ready = [each for each in self._micro_batches if each.is_ready]
-        if waited_for_prompt:
-            ready = [each for each in ready if each.ran_at < self._read_at]
-        if not ready:
-            return None
-        chosen = min(ready, key=lambda each: each.ran_at)
+        ready = sorted((each for each in self._micro_batches if each.is_ready), key=lambda each: each.ran_at)
+        return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._read_at]
+
+    def in_flight(self) -> list[tuple[int, ...]]:
+        """The sessions of each micro-batch that waits for its tokens."""
+        return [each.sessions for each in self._micro_batches if not each.is_ready]
+
+    def prompts(self) -> dict[int, range]:
+        """The prompts that take turns, by session, each with the positions that are still to be prefilled."""
+        taking_turns, further = self._prompts[: self._prompts_at_once], self._prompts[self._prompts_at_once :]
+        if further:
+            taking_turns.append(min(self._prompts, key=lambda prompt: prompt.last - prompt.position))
+        return {prompt.session: range(prompt.position, prompt.last) for prompt in taking_turns}
+
+    def next_tokens(self, *, waited_for_prompt: bool = False) -> Forward | None:
+        """`decode` for the first micro-batch that is `ready`. None if there is none."""
+        self.regroup()
+        ready = self.ready(waited_for_prompt=waited_for_prompt)
+        return self.decode(ready[0]) if ready else None
+
+    def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize) -> Forward:
+        """One token for each sequence of a micro-batch that is `ready`; with guesses, `most_tokens` at most."""
+        chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at = self._next_pass()
         guess: Sequence[int] = ()
         if len(chosen.rows) == 1 and (lookup := chosen.rows[0].lookup):
             guess = lookup.guess()  # with more rows, a step takes longer with each further token
             if not guess and self._draft and self.count == 1:
                 guess = self._draft(chosen.rows[0].session, lookup.tokens)
+            guess = guess[: most_tokens - 1]
             chosen.rows[0].guessed = len(guess)
         rows = tuple((row.session, row.position, 1 + len(guess)) for row in chosen.rows)
         tokens = mx.array([[row.token, *guess] for row in chosen.rows], mx.int32)
@@ -247,7 +300,7 @@ class MicroBatches:
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
 
     def next_chunk(self, limit: int = 0) -> Forward | None:
-        """The next chunk of the prompt whose turn it is. None if there is none to read.
+        """`prefill` for the next prompt, in rotation. None if there is none to read.
 
         Args:
             limit: maximum number of its tokens; 0: `chunk_tokens`.
@@ -257,8 +310,13 @@ class MicroBatches:
             return None
         prompt = self._prompts.pop(0)
         self._prompts.insert(min(self._prompts_at_once - 1, len(self._prompts)), prompt)
+        return self.prefill(prompt.session, limit or self._chunk_tokens)
+
+    def prefill(self, session: int, most_tokens: int) -> Forward:
+        """The next chunk of one of the `prompts`."""
+        prompt = next(prompt for prompt in self._prompts if prompt.session == session)
         cache, start = self._batch_of(prompt), prompt.position
-        prompt.position = min(start + (limit or self._chunk_tokens), prompt.last)
+        prompt.position = min(start + most_tokens, prompt.last)
         self.reads_prompt()
         tokens = mx.array([list(prompt.token_ids[start : prompt.position])], mx.int32)
         return Forward(cache, ((prompt.session, start, prompt.position - start),), samples=False, tokens=tokens)
@@ -270,6 +328,14 @@ class MicroBatches:
     def _next_pass(self) -> int:
         self._passes += 1
         return self._passes
+
+    def reduce_padding(self) -> bool:
+        """Give the longest sequence of the most padded micro-batch one of its own. False if nothing is padded."""
+        padded = max(self._micro_batches, key=lambda each: _padding(each.rows), default=None)
+        if padded is None or not _padding(padded.rows):
+            return False
+        self._move(max(padded.rows, key=lambda row: row.position), padded, None)
+        return True
 
     # --- caches ---------------------------------------------------------------------------------
 
@@ -308,35 +374,65 @@ class MicroBatches:
 
         Not together with the last chunk, because a step's operations are applied before it runs.
         """
-        for prompt in self._prompts:
-            if prompt.position == prompt.last:
-                smallest = min(self._micro_batches, key=lambda each: len(each.rows))
-                lookup = PromptLookup(prompt.token_ids) if prompt.guesses else None
-                row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
-                self._add_row(smallest, self._batch_of(prompt), row)
-        self._prompts = [prompt for prompt in self._prompts if prompt.position < prompt.last]
+        for prompt in [prompt for prompt in self._prompts if prompt.position == prompt.last]:
+            lookup = PromptLookup(prompt.token_ids) if prompt.guesses else None
+            row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
+            self._add_rows(self._batch_for(row, self._micro_batches), self._batch_of(prompt), [row])
+            self._prompts.remove(prompt)
+
+    def _batch_for(self, row: _Row, among: Sequence[_MicroBatch]) -> _MicroBatch | None:
+        """The smallest micro-batch that suits the row. None if there is none, or if more are wanted."""
+        if len(self._micro_batches) < self._wanted_batches:
+            return None
+        suitable = (each for each in among if self._can_share(each.rows, [row]))
+        return min(suitable, key=lambda each: len(each.rows), default=None)
+
+    def _can_share(self, rows: Sequence[_Row], others: Sequence[_Row]) -> bool:
+        """Whether the padding that both would have in one micro-batch is acceptable."""
+        both = (*rows, *others)
+        shortest, longest = min(row.position for row in both), max(row.position for row in both)
+        if longest - shortest > max(MOST_PADDING_TOKENS, shortest // 2):
+            return False
+        added = _padding(both) - _padding(rows) - _padding(others)
+        return not added or self.padding_tokens + added <= self._spare_tokens()
+
+    def _merge(self) -> None:
+        """Merge micro-batches while there are more than wanted."""
+        while len(self._micro_batches) > self._wanted_batches:
+            pairs = itertools.combinations(self._micro_batches, 2)
+            if (pair := next((pair for pair in pairs if self._can_share(pair[0].rows, pair[1].rows)), None)) is None:
+                return
+            to, other = pair
+            self._micro_batches.remove(other)
+            self._add_rows(to, other.cache, other.rows)
 
     def _balance(self) -> None:
         """Move sequences until no micro-batch has two more than another: stages would wait after many have ended."""
-        while True:
-            smallest = min(self._micro_batches, key=lambda each: len(each.rows))
+        while self._micro_batches:
             largest = max(self._micro_batches, key=lambda each: len(each.rows))
-            last = len(largest.rows) - 1
-            if last <= len(smallest.rows):
+            if len(largest.rows) == 1:
                 return
-            row, cache = largest.rows[last], next(self._cache_numbers)
-            self._log("copy", cache, (largest.cache,))
-            self._log("filter", cache, rows=(last,))
-            self._keep_rows(largest, range(last))
-            self._add_row(smallest, cache, row)
+            smaller = [each for each in self._micro_batches if len(each.rows) < len(largest.rows) - 1]
+            to = self._batch_for(largest.rows[-1], smaller)
+            if to is None and len(self._micro_batches) >= self._wanted_batches:
+                return
+            self._move(largest.rows[-1], largest, to)
 
-    def _add_row(self, to: _MicroBatch, cache: int, row: _Row) -> None:
-        if to.rows:
+    def _move(self, row: _Row, source: _MicroBatch, to: _MicroBatch | None) -> None:
+        index, cache = source.rows.index(row), next(self._cache_numbers)
+        self._log("copy", cache, (source.cache,))
+        self._log("filter", cache, rows=(index,))
+        self._keep_rows(source, [other for other in range(len(source.rows)) if other != index])
+        self._add_rows(to, cache, [row])
+
+    def _add_rows(self, to: _MicroBatch | None, cache: int, rows: list[_Row]) -> None:
+        """Add the rows of `cache` to a micro-batch; None: to a new one."""
+        if to is None:
+            self._micro_batches.append(_MicroBatch(cache, rows))
+        else:
             self._log("extend", to.cache, (cache,))
             self._log("free", cache)
-        else:
-            to.cache = cache
-        to.rows.append(row)
+            to.rows += rows
 
     def _keep_rows(self, of: _MicroBatch, indices: Sequence[int]) -> None:
         of.rows = [of.rows[index] for index in indices]
@@ -344,6 +440,7 @@ class MicroBatches:
             self._log("filter", of.cache, rows=tuple(indices))
         else:
             self._log("free", of.cache)
+            self._micro_batches.remove(of)
 
 
 class Batcher(MicroBatches):

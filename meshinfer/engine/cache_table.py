@@ -63,6 +63,16 @@ class Entry:
         """A copy of the cache of one sequence, for another session. The arrays are shared until one of them changes."""
         return Entry([_copied(own) for own in self.distinct], self.pattern, length=self.length)
 
+    def shorten(self, length: int) -> None:
+        """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it."""
+        for own in self.distinct:
+            own.trim(self.length - length)
+            for part in _parts(own):
+                part.keys = mx.contiguous(part.keys[..., :length, :])
+                part.values = mx.contiguous(part.values[..., :length, :])
+                mx.eval(part.keys, part.values)  # layer by layer, so that at most one is in memory twice
+        self.length = length
+
 
 class CacheTable:
     """All caches that the first stage has not freed."""
@@ -94,6 +104,10 @@ class CacheTable:
             for cache in self._stage.own_caches(entry.full())
             if not cache.empty()
         )
+
+    def caches_by_session(self) -> dict[int, int]:
+        """The number of each session's cache."""
+        return {session: number for number, entry in self._entries.items() for session in entry.sessions}
 
     def clear(self) -> None:
         self._entries.clear()
@@ -251,7 +265,7 @@ class CacheTable:
                     raise ProtocolError(f"cache {number} keeps {operation.rows}", expected=f"of its {entry.rows} rows")
                 if self._merges and not _take_sessions(entry, ended, kept, operation.rows):
                     for own in entry.distinct:
-                        own.filter(list(operation.rows))
+                        _filter(own, operation.rows)
                 entry.rows = len(operation.rows)
                 entry.sessions = [entry.sessions[row] for row in operation.rows]
             case "prepare":
@@ -364,6 +378,15 @@ def _is_plain(cache: Any) -> bool:
     return all(type(part) in _PLAIN for part in _parts(cache))
 
 
+def _filter(cache: Any, rows: Sequence[int]) -> None:
+    """Keep only `rows`. mlx-lm drops their common padding with a view, which would keep its memory."""
+    cache.filter(list(rows))
+    for part in _parts(cache):
+        if type(part) is caches.BatchKVCache and not part.empty():
+            batch: Any = part
+            batch.keys, batch.values = mx.contiguous(batch.keys), mx.contiguous(batch.values)
+
+
 def _can_extract_rows(cache: Any) -> bool:
     """Whether rows can be extracted: only from known classes of mlx-lm, and only if all their arrays are filled."""
     return all(
@@ -423,7 +446,7 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
         mx.eval([array for single in taken for array in arrays_in(state_of(single))])
         # Layer by layer, so that at most one layer is in memory twice.
         if left:
-            own.filter(list(left))
+            _filter(own, left)
             mx.eval(list(arrays_in(state_of(own))))
         else:
             entry.distinct[place] = None

@@ -12,10 +12,11 @@ caches are valid up to the first token that differs.
 **Memory** stays within what was reserved for the placement. Running sessions go first; those of a micro-batch are padded to
 its longest. Kept caches and replay logs use the rest. When that is full, these are dropped in this order:
 
-1. Logs of ended sessions, then their caches; those first that were not used for the longest time.
+1. Logs of ended sessions, then their caches; the least recently used first. A cache that can be truncated loses only
+   its end.
 2. Logs of other sessions, the longest first. If a neighbour is lost, this stage computes those sessions again.
-
-Interrupted sessions, which their origins are about to reopen, keep their caches as long as not all places are taken.
+3. Caches of interrupted sessions, which their origins are about to reopen: only if running sessions need their slots or
+   their tokens.
 
 A log that was promised to the first stage stays until its session has joined the batch. It fitted when it was promised.
 Meanwhile other logs grow by at most one step per turn, so the limit can be exceeded by that much, and never by more than
@@ -42,6 +43,9 @@ the pipeline. Chat templates begin with up to this many equal tokens."""
 HOLD_SECONDS = 3.0
 """Places are reserved for interrupted sessions this long after the repair: origins wait up to a second before they retry,
 and then have to connect. If a client has disconnected, a new request may wait this long for its place."""
+
+_LEAST_EVICTED_PART = 4
+"""A kept cache that is truncated loses at least a quarter, because the rest has to be copied each time."""
 
 _COMPARED_TOKENS = 256
 """Tokens that are compared at once."""
@@ -71,7 +75,7 @@ class Trace:
     promised: bool = False
     """The first stage was told that the log can be replayed, and the session has not joined the batch since."""
     batch: int = 0
-    """The cache that it shares with others, where all are as long as the longest. 0: it has one of its own."""
+    """The number of its cache, in which all sessions are as long as the longest. 0: it has none yet."""
 
     def cut(self, length: int) -> None:
         del self.tokens[length:]
@@ -147,6 +151,10 @@ class SessionTable:
     def places_held(self, now: float) -> int:
         """Number of places that are reserved for interrupted sessions."""
         return sum(kept.is_interrupted for kept in self._kept) if now < self._held_until else 0
+
+    def tokens_held(self, now: float) -> int:
+        """Tokens of the pool that are reserved for interrupted sessions."""
+        return sum(len(kept.tokens) for kept in self._kept if kept.is_interrupted) if now < self._held_until else 0
 
     def running(self, number: int) -> Trace | None:
         return self._running.get(number)
@@ -245,19 +253,15 @@ class SessionTable:
             lengths[trace.batch or -number].append(len(trace.tokens))
         used_tokens = sum(len(each) * max(each) for each in lengths.values()) + len(lengths[growing]) * step_tokens
         free_tokens = max(0, self.pool_tokens - used_tokens)
-        free_bytes = free_tokens * self.token_bytes + (self._max_sessions - len(running)) * self.fixed_bytes
-        interrupted = [kept for kept in self._kept if kept.is_interrupted]
-        # They were counted when they ran, so each needs only a place.
-        places = self._max_sessions - sum(bool(trace.tokens) for trace in running)
-        surplus = max(0, len(interrupted) - places)
-        for kept in interrupted[:surplus]:
-            self._kept.remove(kept)
-        interrupted = interrupted[surplus:]
-        excess = self.size_bytes - free_bytes
+        # A session that has only started may be about to take over kept caches.
+        taken = sum(bool(trace.tokens or (step_tokens and trace.batch == growing)) for trace in running)
+        free_slots = self._max_sessions - taken
+        self._evict_interrupted(free_slots, free_tokens)
+        excess = self.size_bytes - free_tokens * self.token_bytes - free_slots * self.fixed_bytes
         if excess <= 0:
             return
         ended = [kept for kept in self._kept if not kept.is_interrupted]
-        others = [*interrupted, *(trace for trace in running if not trace.promised)]
+        others = [*(kept for kept in self._kept if kept.is_interrupted), *(one for one in running if not one.promised)]
         others.sort(key=lambda one: one.log.size_bytes if one.log else 0, reverse=True)
         for logged, dropped in ((ended, ended), (others, ())):
             for one in logged:
@@ -266,5 +270,28 @@ class SessionTable:
                     one.log = None
             for kept in dropped:
                 if excess > 0:
-                    excess -= kept.size_bytes
-                    self._kept.remove(kept)
+                    excess -= self._evict(kept, -(-excess // max(1, self.token_bytes)))
+
+    def _evict_interrupted(self, free_slots: int, free_tokens: int) -> None:
+        interrupted = [kept for kept in self._kept if kept.is_interrupted]
+        while len(interrupted) > free_slots:
+            self._kept.remove(interrupted.pop(0))
+        excess = sum(len(kept.tokens) for kept in interrupted) - free_tokens
+        for kept in interrupted:
+            if excess > 0:
+                length = len(kept.tokens)
+                self._evict(kept, excess)
+                excess -= length
+
+    def _evict(self, kept: KeptCaches, tokens: int) -> int:
+        """Drop at least the last `tokens` tokens of kept caches; all if they cannot be truncated. Returns the freed bytes."""
+        size_bytes = kept.size_bytes
+        length = len(kept.tokens) - max(tokens, len(kept.tokens) // _LEAST_EVICTED_PART)
+        if length < LEAST_SHARED_TOKENS or kept.caches.lowest > length:
+            self._kept.remove(kept)
+            return size_bytes
+        kept.caches.shorten(length)
+        del kept.tokens[length:]
+        if kept.log is not None:
+            kept.log.cut(length)
+        return size_bytes - kept.size_bytes

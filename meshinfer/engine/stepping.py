@@ -297,7 +297,7 @@ class Stepper:
             ProtocolError: the stage's caches or log do not match the part.
         """
         self._take_next()
-        self._apply(control, tokens.shape[1])
+        self._apply(control, tokens.shape[1] if part == "compute" else 0)
         number, trace = self._one_session(control)
         ((_, position, count),) = control.rows
         ids, held = self._ids(tokens), len(trace.tokens)
@@ -361,7 +361,7 @@ class Stepper:
         self.sessions.begin(control.started)
         for number, _, _ in control.rows:
             if trace := self.sessions.running(number):
-                trace.batch = 0 if control.recalls or control.parts else control.cache
+                trace.batch = control.cache
         self.sessions.evict_to_fit(control.cache, length)
         if not (control.operations or ended):  # most steps
             return
@@ -374,8 +374,10 @@ class Stepper:
                 trace.cut(held)
         for number, caches in kept.items():
             self.sessions.keep_one(ended[number], caches)
-        if kept:
-            self.sessions.evict_to_fit(control.cache, length)
+        for number, cache in self.caches.caches_by_session().items():
+            if trace := self.sessions.running(number):
+                trace.batch = cache
+        self.sessions.evict_to_fit(control.cache, length)
 
     def _update_traces(self, control: StepControl, tokens: mx.array, outputs: Any, cache: Any) -> None:
         """Update the traces of the step's sessions."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields
 import psutil
 
 from meshinfer.base.process_memory import peak_resident_bytes
+from meshinfer.pipeline.step_timeout import context_factor
 from meshinfer.wire.runner_control import Heartbeat
 
 _SMOOTHING = 0.1
@@ -47,9 +48,14 @@ class RunnerCounters:
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
     _prompt_steps: int = 0
+    _busy_context_tokens: int = 0
+    _decode_context_tokens: float = 0.0
+    _prompt_context_tokens: int = 0
+    """The tokens attended to by the current step, by those of `step_seconds`, and by that of `prompt_seconds`."""
 
-    def begin_step(self, tokens: int) -> None:
-        """`tokens`: prompt tokens or guesses of the step; 0 for a step that only samples."""
+    def begin_step(self, tokens: int, context_tokens: int = 0) -> None:
+        """`tokens`: prompt tokens or guesses of the step; 0 for a step that only samples. It attends to `context_tokens`."""
+        self._busy_context_tokens = context_tokens
         self.busy_tokens, self.busy_since = tokens, time.monotonic()
         self._computing_since = self.timer()
 
@@ -64,11 +70,13 @@ class RunnerCounters:
             self._prompt_steps += 1
             if self._prompt_steps <= 2 or seconds > self.prompt_seconds:
                 self.prompt_seconds, self.prompt_tokens = seconds, tokens
+                self._prompt_context_tokens = self._busy_context_tokens
         if decode:
             self._decode_steps += 1
             weight = max(_SMOOTHING, 1 / self._decode_steps)
             self.step_seconds += weight * (seconds - self.step_seconds)
             self.computing_seconds += weight * (computing - self.computing_seconds)
+            self._decode_context_tokens += weight * (self._busy_context_tokens - self._decode_context_tokens)
 
     def wait(self) -> None:
         """The current step waits for another node: this time does not count as busy."""
@@ -87,6 +95,14 @@ class RunnerCounters:
     def busy_seconds(self) -> float:
         since = self.busy_since
         return 0.0 if since is None else time.monotonic() - since
+
+    @property
+    def decode_factor(self) -> float:
+        return context_factor(self._busy_context_tokens, self._decode_context_tokens)
+
+    @property
+    def prompt_factor(self) -> float:
+        return context_factor(self._busy_context_tokens, self._prompt_context_tokens)
 
     def heartbeat(self) -> Heartbeat:
         own = {name: getattr(self, name) for name in _REPORTED}

@@ -11,9 +11,13 @@ session preempts one that has produced no token yet, which then waits again. For
 sessions also leave places free for interrupted ones (`engine.session_caches.HOLD_SECONDS`).
 The queue is in `pipeline.waiting_sessions`.
 
-**Steps.** `engine.batching` spreads the sessions over micro-batches and decides what each forward pass contains. Each
-becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in flight: one
-decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
+**One KV pool.** A session also waits until it fits into the pool (`pipeline.kv_pool`). Before a step that would overfill
+the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
+and it is resumed with the tokens that it has, as after a repair. Its origin only sees a pause.
+
+**Steps.** `engine.batching` spreads the sessions over micro-batches, and `pipeline.fair_share` decides whose forward pass
+is next. Each becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in
+flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
 
 **Kept caches.** If this stage has kept caches for the first tokens of a session, or its origin had it open before, every
 stage first reports what it has kept (a *recall*). Missing parts are computed (`pipeline.resuming`), one chunk per turn
@@ -27,9 +31,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import mlx.core as mx
@@ -40,11 +43,14 @@ from meshinfer.engine.batching import Forward, MicroBatches
 from meshinfer.engine.session_caches import LEAST_SHARED_TOKENS
 from meshinfer.engine.stepping import Stepper
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.completing import MOST_SEQUENCES, Completion, NoOrigin
 from meshinfer.pipeline.drafting import Drafting
 from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.pipeline.fair_share import FairShare, Turn
+from meshinfer.pipeline.kv_pool import KvPool, PoolClaim
+from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.resuming import ResumedSession, plan_resuming
-from meshinfer.pipeline.step_timeout import StepTimeout
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Frame, FrameKind
@@ -54,39 +60,13 @@ from meshinfer.wire.steps import MAX_STARTED, Kept, SessionStart, StepAnswer, St
 
 log = logging.getLogger(__name__)
 
-CHUNK_SHARE = 2
-"""While others wait for their next tokens, all prefill steps in flight together have 1/CHUNK_SHARE of a chunk's tokens. So
-a token takes less time than a chunk, also if several stages run on one machine. A higher value shortens the gaps between
-tokens, and makes prefill less efficient."""
-MIN_CHUNK_TOKENS = 32
-"""Smallest prefill step. With fewer tokens, reading the weights takes longer than the arithmetic."""
-
+REPORT_SECONDS = 1.0
+"""While steps are answered, sessions that get no tokens hear this often that the instance makes progress."""
 LEAST_WAIT_SECONDS = 0.1
 """If the time for a step is over before this stage begins to wait, its answer may still lie in the socket."""
 HELD_UP_SECONDS = 0.5
 """A wait that ends so much later than it should means that this process was stopped: the other stages may have been, too, or
 their answer lies in the socket. The time for the step then begins again."""
-
-
-@dataclass(slots=True)
-class _Pending:
-    """A step in flight."""
-
-    step: int
-    control: StepControl
-    sent_at: float
-    """When this stage had finished its part."""
-    tells_time: bool
-    """Its whole time in the pipeline is typical: there was no other step, or all were decode steps."""
-    issued_at: float = 0.0
-
-    @property
-    def is_decode(self) -> bool:
-        return self.control.samples and not self.control.parts
-
-    @property
-    def chunk_tokens(self) -> int:
-        return 0 if self.control.samples or self.control.recalls else sum(count for _, _, count in self.control.rows)
 
 
 class FirstStage:
@@ -99,6 +79,7 @@ class FirstStage:
             returns.
         wait: handles one message, which may call any method but `turn`; False if none came within that many seconds.
             Like `run_step`, it raises PipelineBroken.
+        clock: the time in seconds. None: the monotonic clock.
     """
 
     def __init__(
@@ -107,7 +88,9 @@ class FirstStage:
         stepper: Stepper,
         run_step: Callable[[int, StepControl, Any], None],
         wait: Callable[[float], bool],
+        clock: Callable[[], float] | None = None,
     ) -> None:
+        self._now = clock or (lambda: time.monotonic())  # noqa: PLW0108
         self._load = load
         self._stepper = stepper
         self._run_step = run_step
@@ -125,17 +108,16 @@ class FirstStage:
         self._unsent_ends: list[int] = []
         """Ends that no step has carried to the other stages yet."""
         self._unsent_forgotten: list[int] = []
-        """Those of them whose caches are not kept."""
-        self._step = 0
-        self._pending: deque[_Pending] = deque()
-        """Steps in flight, oldest first."""
-        self._answered_at = 0.0
+        """Ended sessions whose KV cache is discarded."""
+        placement = load.placement
+        self._pool = KvPool(placement.pool_tokens)
+        self._shares = FairShare()
+        self._pending = PendingSteps(self._stages, placement.layer_count / placement.seats[0].end - 1)
+        self._reported_at = 0.0
         self._completion = Completion()
-        self._step_timeout = StepTimeout(self._stages)
         self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
-        share = load.prefill_chunk_tokens // (CHUNK_SHARE * self._in_flight.prefill_steps)
-        self._shared_chunk_tokens = min(load.prefill_chunk_tokens, max(MIN_CHUNK_TOKENS, share))
-        """Size of a prefill step while others wait for their next tokens."""
+        most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
+        self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         self._drafting = (
             Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and stepper.can_guess else None
         )
@@ -145,6 +127,7 @@ class FirstStage:
             chunk_tokens=load.prefill_chunk_tokens,
             guesses=stepper.can_guess,
             draft=self._draft if self._drafting else None,
+            spare_tokens=lambda: self._pool.spare_tokens(self._claims()),
         )
 
     @property
@@ -164,13 +147,14 @@ class FirstStage:
     @property
     def has_work(self) -> bool:
         """Whether `turn` would do anything."""
-        can_admit = bool(self._waiting) and self._has_slot_for(next(iter(self._waiting)))
-        can_start = can_admit or self._can_complete
-        return bool(self._running or self._waits or can_start or self._unsent_ends or self._batches.has_operations)
+        if self._running or self._pending.awaits_answer or self._unsent_ends or self._batches.has_operations:
+            return True
+        return self._can_complete or self._next_admitted() is not None
 
     def expect(self, seconds_per_token: float) -> None:
         """Tell how long this stage takes per prompt token; the other stages are unknown until their first answer."""
-        self._step_timeout.expect(seconds_per_token)
+        self._pending.timeout.expect(seconds_per_token)
+        self._chunks.expect(seconds_per_token)
 
     def complete_kept(self) -> None:
         """The pipeline is new or repaired: find out which kept caches to complete. Call this before any other step."""
@@ -185,7 +169,8 @@ class FirstStage:
             return
         self._numbers += 1
         has_begun = record.emitted > 0 or (record.resumed and self._is_kept(record))
-        self._waiting.add(ScheduledSession(self._numbers, record, channel, has_begun))
+        age = 0 if has_begun else 1, self._numbers
+        self._waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age))
 
     def cancel(self, session_id: str, channel: Channel) -> None:
         """End a session at its origin's request; an unknown one has ended already."""
@@ -219,6 +204,7 @@ class FirstStage:
             if (resuming := self._resuming.pop(number, None)) and resuming.is_recalled:
                 self._batches.free(resuming.cache)
             del self._running[number]
+            self._shares.remove(number)
 
     # --- steps ----------------------------------------------------------------------------------
 
@@ -228,6 +214,8 @@ class FirstStage:
         Raises:
             PipelineBroken: no session can continue.
         """
+        if self._unsent_ends and self._batches.prompts():
+            self._restart_overtaken()
         self._admit_waiting()
         if self._can_complete:
             self._complete_next()
@@ -236,27 +224,46 @@ class FirstStage:
         if not self._running and (self._unsent_ends or self._batches.has_operations):
             # No step will follow that could carry this, and the caches must not stay allocated until the next request.
             self._issue(StepControl(), None)
-        elif self._waits and not self._read_draft():
+        elif self._pending.awaits_answer and not self._read_draft():
             self._wait_for_answer()
 
-    @property
-    def _waits(self) -> bool:
-        """Whether an answer is due. The very first step is answered when all stages are connected."""
-        return bool(self._pending) and not self._pending[-1].control.asks_for_kept
-
     def _send_next(self) -> bool:
-        """Send the next step. A micro-batch goes first if it has not run since the latest prefill step."""
-        return (
-            self._send(self._batches.next_tokens(waited_for_prompt=True))
-            or (self._may_prefill and (self._resume_next() or self._send(self._batches.next_chunk(self._chunk_limit))))
-            or self._send(self._batches.next_tokens())
-        )
+        """Send the next step, after making room for it in the KV pool. False if an answer has to come first."""
+        while True:
+            self._finish_resuming()
+            self._batches.regroup()
+            prompts = self._batches.prompts()
+            if (turn := self._next_turn(prompts)) is None:
+                return False
+            number = turn[0]
+            free = self._pool.tokens - sum(self._held_tokens().values()) - self._batches.padding_tokens
+            if free >= (0 if number in self._resuming else len(turn)):
+                break
+            youngest = max(self._running.values(), key=lambda session: session.age)
+            if not (self._batches.reduce_padding() or self._preempt(youngest)):
+                return False
+        if number in self._resuming:
+            self._send_resume_step(number)
+        elif number in prompts:
+            self._send(self._batches.prefill(number, min(free, self._chunk_tokens(prompts[number]))))
+        else:
+            self._send(self._batches.decode(turn, free))
+        return True
 
-    def _send(self, forward: Forward | None) -> bool:
-        if forward is not None:
-            control = StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples)
-            self._issue(control, forward.tokens)
-        return forward is not None
+    def _next_turn(self, prompts: Iterable[int]) -> Turn | None:
+        """Whose step is next. Whatever their shares, micro-batches run between two chunks: no gap is longer than one."""
+        batches = self._batches
+        resuming = [number for number, each in self._resuming.items() if not each.is_recalled or each.next_step]
+        turn = self._shares.choose(
+            [*resuming, *prompts], batches.ready(), batches.in_flight(), may_prefill=self._may_prefill
+        )
+        return next(iter(batches.ready(waited_for_prompt=True)), turn)
+
+    def _chunk_tokens(self, positions: range) -> int:
+        return self._chunks.tokens(positions.start, len(positions), is_shared=self._batches.decoding > 0)
+
+    def _send(self, forward: Forward) -> None:
+        self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
 
     def _draft(self, number: int, tokens: Sequence[int]) -> Sequence[int]:
         """The draft model's guesses for a session."""
@@ -267,24 +274,18 @@ class FirstStage:
         """Let the draft model read a part of the only session's text. Returns whether it did."""
         if self._drafting is None or (only := self._batches.only) is None or not self._drafting.read(*only):
             return False
-        for pending in self._pending:
-            pending.tells_time = False  # this stage may notice its answer late
+        self._pending.may_be_noticed_late()
         return True
 
     @property
     def _may_prefill(self) -> bool:
         """Whether another prefill step may be in flight. Further ones would only wait in front of the slowest stage."""
-        in_flight = sum(not (pending.is_decode or pending.control.asks_for_kept) for pending in self._pending)
+        in_flight = sum(not pending.is_decode for pending in self._pending if pending.control.rows)
         return in_flight < (self._in_flight.prefill_steps if self._batches.decoding else self._stages + 1)
 
     @property
-    def _chunk_limit(self) -> int:
-        """Maximum size of the next prefill step. 0: the usual one."""
-        return self._shared_chunk_tokens if self._batches.decoding else 0
-
-    @property
     def _can_complete(self) -> bool:
-        return not self._running and not self._waiting and self._completion.is_due(time.monotonic())
+        return not self._running and not self._waiting and self._completion.is_due(self._now())
 
     def _complete_next(self) -> None:
         """Open a session that completes kept caches."""
@@ -307,31 +308,68 @@ class FirstStage:
             self._end([session.number])
             self._completion.put_back(session.record.token_ids)
         while self._waiting and len(self._unsent_starts) < MAX_STARTED:
-            first = self._waiting.next(self._running.values())
-            if not self._has_slot_for(first) and not (first.has_begun and self._preempt()):
+            if self._preempt_for_begun():
+                continue
+            if (session := self._next_admitted()) is None:
                 return
-            self._waiting.remove(first)
-            self._admit(first)
+            if (
+                self._unsent_ends
+            ):  # the session may continue one of them, whose cache has to be in the prefix cache first
+                self._issue(StepControl(), None)
+            self._waiting.remove(session)
+            self._admit(session)
 
-    def _has_slot_for(self, session: ScheduledSession) -> bool:
-        held = 0 if session.has_begun else self._stepper.sessions.places_held(time.monotonic())
-        return len(self._running) + held < self._max_running
+    def _restart_overtaken(self) -> None:
+        """Restart prompts of which an ended session has computed more: a retry may arrive before the cancel."""
+        self._issue(StepControl(), None)
+        for number, positions in self._batches.prompts().items():
+            session = self._running[number]
+            if (
+                session.record.shares_caches
+                and not session.was_preempted
+                and self._is_kept(session.record, positions.start)
+            ):
+                self._preempt(session)
 
-    def _preempt(self) -> bool:
-        """Preempt the youngest session that has not begun: it waits again. False if there is none now."""
-        # A session's first token may be in flight.
-        sampling = {
-            number for pending in self._pending if pending.control.samples for number, *_ in pending.control.rows
-        }
-        young = [
-            session for number, session in self._running.items() if not session.has_begun and number not in sampling
-        ]
-        if not young:
+    def _next_admitted(self) -> ScheduledSession | None:
+        """The waiting session that can be admitted now."""
+        if not self._waiting or len(self._running) >= self._max_running:
+            return None
+        now, kept = self._now(), self._stepper.sessions
+        has_slot = len(self._running) + kept.places_held(now) < self._max_running
+        waiting = [one for one in self._waiting.in_order(self._running.values()) if has_slot or one.has_begun]
+        index = self._pool.next_admitted((one.claim() for one in waiting), self._claims(), kept.tokens_held(now))
+        return None if index is None else waiting[index]
+
+    def _preempt_for_begun(self) -> bool:
+        """Preempt a younger session that has not begun, if it is in the way of one that has. Returns whether it did."""
+        if not next(iter(self._waiting)).has_begun:
             return False
-        self._end([young[-1].number])
+        first = self._waiting.next(self._running.values())
+        young = {one.age: one for one in self._running.values() if not one.has_begun and one.age > first.age}
+        claim, running = first.claim(), self._claims()
+        if len(running) < self._max_running and self._pool.fits(claim, running):
+            return False
+        would_fit = self._pool.fits(claim, [one for one in running if one.age not in young])
+        return would_fit and any(self._preempt(young[age]) for age in sorted(young, reverse=True))
+
+    def _preempt(self, session: ScheduledSession) -> bool:
+        """Let a running session wait again. False if a token of it is in flight: its origin gets that token."""
+        if any(pending.control.samples and session.number in pending.sessions for pending in self._pending):
+            return False
+        log.info("session %d is preempted at %d tokens", session.number, session.claim().tokens)
+        self._end([session.number])
         self._numbers += 1  # to the stages it is a new session
-        self._waiting.put_back(replace(young[-1], number=self._numbers))
+        self._waiting.put_back(session.preempted(self._numbers))
         return True
+
+    def _held_tokens(self) -> dict[int, int]:
+        """Tokens in the KV cache of each running session. While one is resumed, some stage may have all of them."""
+        resuming = {number: len(self._running[number].record.token_ids) for number in self._resuming}
+        return self._batches.positions | resuming
+
+    def _claims(self) -> list[PoolClaim]:
+        return [self._running[number].claim(held) for number, held in self._held_tokens().items()]
 
     def answered(self, step: int, answer: StepAnswer) -> None:
         """Handle the last stage's answer.
@@ -339,65 +377,66 @@ class FirstStage:
         Raises:
             ProtocolError: it does not answer the oldest step in flight.
         """
-        if not self._pending or step != self._pending[0].step:
-            oldest = self._pending[0].step if self._pending else "none"
-            raise ProtocolError(f"an answer to step {step}", expected=f"one to the oldest step in flight: {oldest}")
-        pending = self._pending.popleft()
-        now = time.monotonic()
+        now = self._now()
+        pending = self._pending.answered(step, now)
         control = pending.control
-        # Recalls, resume steps and guesses take other times.
-        if control.cache and not (control.recalls or control.parts or control.has_guesses):
-            # Answers to decode steps may arrive together, so only the whole time says something.
-            since = pending.sent_at if pending.is_decode else max(pending.sent_at, self._answered_at)
-            self._step_timeout.observe(pending.chunk_tokens, now - since, was_idle=pending.tells_time)
-        self._answered_at = now
-        rows = control.rows
+        if control.rows:
+            self._shares.charge(pending.sessions, pending.seconds)
         if control.asks_for_kept:
             own = self._stepper.sessions.kept_sequences(MOST_SEQUENCES)
-            self._completion.plan(own, answer.kept_sequences, now)
-            return
-        if control.recalls:
-            self._recalled(rows[0], answer.kept)
-            return
-        if control.samples:
-            sessions, guesses = [token.session for token in answer.tokens], rows[0][2] - 1
-            if sessions[: len(rows)] != [number for number, _, _ in rows] or (
-                sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows))
-                or len(sessions) - len(rows) > guesses
-            ):
-                raise ProtocolError(
-                    f"tokens of {len(answer.tokens)} sessions",
-                    expected=f"those of the {len(rows)} sessions in the step",
-                )
-            if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
-                raise ProtocolError(
-                    "a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}"
-                )
-            if self._drafting and not control.parts:
-                is_typical = pending.tells_time and self._batches.only
-                seconds = now - pending.issued_at if is_typical else None
-                self._drafting.answered(guesses, len(sessions) - 1, seconds)
-            running = [token for token in answer.tokens if token.session in self._running]
-            for session in {token.session for token in running}:
-                token_ids = [token.token_id for token in running if token.session == session]
-                self._running[session].has_begun = True
-                if resuming := self._resuming.get(session):
-                    resuming.next_token = token_ids[0]
-                else:
-                    self._batches.sampled(session, *token_ids)
-            for token in running:
-                if token.finish == "origin_lost":
-                    self._fail(token.session, "peer_lost", "the origin has no channel to the last stage")
-            failed = [token.session for token in running if token.finish == "failed"]
-            self._end([token.session for token in running if token.finish], failed)
-        for number, position, count in () if control.samples else rows:
+            fitting = [tokens for tokens in answer.kept_sequences if len(tokens) <= self._pool.tokens]
+            self._completion.plan(own, fitting, now)
+        elif control.recalls:
+            self._recalled(control.rows[0], answer.kept)
+        elif control.samples:
+            self._sampled(pending, answer, now)
+        elif control.rows:
+            ((number, position, count),) = control.rows
+            self._chunks.observe(position, count, pending.seconds)
             if session := self._running.get(number):
-                total = len(session.record.token_ids)
-                _send(session.channel, Prefilled(session.record.session_id, position + count, total))
+                session.prefilled_tokens = position + count
+                _report(session)
+        if now - self._reported_at >= REPORT_SECONDS:
+            self._reported_at = now
+            for session in self._waiting:
+                _report(session, waiting=True)
+            for session in self._running.values():
+                if not session.generated and session.number not in pending.sessions:
+                    _report(session)
+
+    def _sampled(self, pending: PendingStep, answer: StepAnswer, now: float) -> None:
+        rows = pending.control.rows
+        sessions, guesses = [token.session for token in answer.tokens], rows[0][2] - 1
+        if sessions[: len(rows)] != pending.sessions or (
+            sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows)) or len(sessions) - len(rows) > guesses
+        ):
+            raise ProtocolError(
+                f"tokens of {len(answer.tokens)} sessions", expected=f"those of the {len(rows)} sessions in the step"
+            )
+        if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
+            raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
+        if self._drafting and pending.is_decode:
+            is_typical = pending.tells_time and self._batches.only
+            self._drafting.answered(guesses, len(sessions) - 1, now - pending.issued_at if is_typical else None)
+        running = [token for token in answer.tokens if token.session in self._running]
+        for number in {token.session for token in running}:
+            token_ids = [token.token_id for token in running if token.session == number]
+            self._running[number].has_begun = True
+            self._running[number].generated += token_ids
+            if resuming := self._resuming.get(number):
+                resuming.next_token = token_ids[0]
+            else:
+                self._batches.sampled(number, *token_ids)
+        for token in running:
+            if token.finish == "origin_lost":
+                self._fail(token.session, "peer_lost", "the origin has no channel to the last stage")
+        failed = [token.session for token in running if token.finish == "failed"]
+        self._end([token.session for token in running if token.finish], failed)
 
     def _admit(self, session: ScheduledSession) -> None:
         record = session.record
         self._running[session.number] = session
+        self._shares.add(session.number)
         self._unsent_starts.append(
             SessionStart(
                 number=session.number,
@@ -417,17 +456,18 @@ class FirstStage:
         else:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
-    def _is_kept(self, record: OpenSession) -> bool:
-        """Whether this stage has kept caches that save the session more time than a recall takes."""
-        return self._stepper.sessions.usable_length(record.token_ids) >= LEAST_SHARED_TOKENS
+    def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
+        """Whether this stage has kept caches that save a session at `position` more time than a recall takes."""
+        return self._stepper.sessions.usable_length(record.token_ids) >= position + LEAST_SHARED_TOKENS
 
     def _recalled(self, row: tuple[int, int, int], kept: Sequence[Kept]) -> None:
         number, _, tokens = row
         if resuming := self._resuming.get(number):
+            chunk_tokens = self._chunks.most_shared_tokens
             if self._running[number].only_completes:  # as if one more token followed: no logits are needed now
-                plan = plan_resuming(kept, self._stages, tokens + 1, self._shared_chunk_tokens, least=tokens)
+                plan = plan_resuming(kept, self._stages, tokens + 1, chunk_tokens, least=tokens)
             else:
-                plan = plan_resuming(kept, self._stages, tokens, self._shared_chunk_tokens)
+                plan = plan_resuming(kept, self._stages, tokens, chunk_tokens)
             resuming.plan = plan
             log.info(
                 "session %d: the stages have or restore %d of %d tokens, the rest is read as a prompt",
@@ -436,39 +476,32 @@ class FirstStage:
                 tokens,
             )
 
-    def _resume_next(self) -> bool:
-        """Send the next step of the first session that can continue, or insert that session into the batches.
-
-        Returns:
-            Whether a step was sent.
-        """
+    def _finish_resuming(self) -> None:
+        """Insert the sessions whose plans are carried out into the batches."""
         for number, resuming in list(self._resuming.items()):
-            record = self._running[number].record
-            token_ids = record.token_ids
-            if not resuming.is_recalled:
-                resuming.is_recalled = True
-                row = (number, 0, len(token_ids))
-                self._issue_alone(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), token_ids)
-                return True
-            if (plan := resuming.plan) is None or not resuming.can_continue:
+            if resuming.plan is None or resuming.next_step or not resuming.can_continue:
                 continue
-            if resuming.next_token is not None:
-                token_ids = (*token_ids, resuming.next_token)
-            if resuming.sent_steps == len(plan.steps) and self._running[number].only_completes:
+            session = self._running[number]
+            if session.only_completes:
                 self._end([number])
                 continue
-            if resuming.sent_steps == len(plan.steps):
-                self._batches.insert(number, token_ids, resuming.cache, plan.position, guesses=record.guesses)
-                del self._resuming[number]
-                continue
-            step = plan.steps[resuming.sent_steps]
-            resuming.sent_steps += 1
-            row = (number, step.start, step.end - step.start)
-            control = StepControl(cache=resuming.cache.number, rows=(row,), samples=step.samples, parts=step.parts)
-            self._batches.reads_prompt()
-            self._issue_alone(control, token_ids[step.start : step.end])
-            return True
-        return False
+            token_ids, guesses = (*session.record.token_ids, *session.generated), session.record.guesses
+            self._batches.insert(number, token_ids, resuming.cache, resuming.plan.position, guesses=guesses)
+            del self._resuming[number]
+
+    def _send_resume_step(self, number: int) -> None:
+        """Send the session's recall, or the next step of its plan."""
+        resuming, token_ids = self._resuming[number], self._running[number].record.token_ids
+        if (step := resuming.next_step) is None:
+            resuming.is_recalled = True
+            row = (number, 0, len(token_ids))
+            self._issue_alone(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), token_ids)
+            return
+        step = resuming.take_step(self._chunk_tokens(range(step.start, step.end)))
+        row = (number, step.start, step.end - step.start)
+        control = StepControl(cache=resuming.cache.number, rows=(row,), samples=step.samples, parts=step.parts)
+        self._batches.reads_prompt()
+        self._issue_alone(control, token_ids[step.start : step.end])
 
     def _issue_alone(self, control: StepControl, token_ids: Sequence[int]) -> None:
         """Send a step that runs for one session alone."""
@@ -481,35 +514,20 @@ class FirstStage:
         ended, self._unsent_ends = tuple(self._unsent_ends), []
         forgotten, self._unsent_forgotten = tuple(self._unsent_forgotten), []
         control = replace(control, operations=operations, started=started, ended=ended, forgotten=forgotten)
-        self._step += 1
-        now = time.monotonic()
-        pending = _Pending(self._step, control, now, tells_time=not self._pending, issued_at=now)
-        if pending.is_decode:
-            pending.tells_time = all(other.is_decode for other in self._pending)
-        else:
-            for other in self._pending:
-                other.tells_time = False  # this stage may notice its answer late
-        if self._pending and self._pending[0].control.asks_for_kept:
-            self._pending[0].sent_at = time.monotonic()  # until now, a stage may have been loading
-        self._pending.append(pending)
-        self._run_step(self._step, control, tokens)
-        pending.sent_at = time.monotonic()
+        pending = self._pending.issue(control, self._now())
+        self._run_step(pending.step, control, tokens)
+        pending.sent_at = self._now()
 
     def _wait_for_answer(self) -> None:
-        oldest = self._pending[0]
-        allowed = self._step_timeout.allowance(oldest.chunk_tokens)
-        if oldest.control.has_guesses:  # without fast kernels, each of them takes as long as a decode step
-            allowed = max(allowed, self._step_timeout.allowance(oldest.control.rows[0][2]))
-        now = time.monotonic()
-        left = max(max(oldest.sent_at, self._answered_at) + allowed - now, LEAST_WAIT_SECONDS)
+        step, since, allowed = self._pending.oldest_due()
+        now = self._now()
+        left = max(since + allowed - now, LEAST_WAIT_SECONDS)
         if not self._wait(left):
-            woke_at = time.monotonic()
+            woke_at = self._now()
             if woke_at - now - left > HELD_UP_SECONDS:
-                self._answered_at = woke_at
+                self._pending.wait_again(woke_at)
                 return
-            raise PipelineBroken(
-                "samples", self._stages - 1, f"step {oldest.step} was not answered within {allowed:.1f} s"
-            )
+            raise PipelineBroken("samples", self._stages - 1, f"step {step} was not answered within {allowed:.1f} s")
 
     def _fail(self, number: int, code: str, what: str) -> None:
         if session := self._running.get(number):
@@ -520,6 +538,11 @@ def max_step_tokens(load: LoadSeat) -> int:
     """Tokens of the largest step that a stage accepts. First stages of earlier releases read several prompts in one step."""
     concurrency = load.placement.concurrency
     return max(concurrency, min(PROMPTS_AT_ONCE, concurrency) * load.prefill_chunk_tokens)
+
+
+def _report(session: ScheduledSession, *, waiting: bool = False) -> None:
+    record = session.record
+    _send(session.channel, Prefilled(record.session_id, session.prefilled_tokens, len(record.token_ids), waiting))
 
 
 def _send(channel: Channel, record: RunnerRecord) -> None:

@@ -118,6 +118,26 @@ class ResumedSession:
     """Steps of the plan that were sent."""
     next_token: int | None = None
     """The token that the plan's last step sampled, if it samples and has been answered."""
+    sent_tokens: int = 0
+    """Tokens of the plan's next step that were sent as shorter steps."""
+
+    @property
+    def next_step(self) -> ResumeStep | None:
+        """What is left of the plan's next step; None if there is none."""
+        if self.plan is None or self.sent_steps == len(self.plan.steps):
+            return None
+        step = self.plan.steps[self.sent_steps]
+        return replace(step, start=step.start + self.sent_tokens)
+
+    def take_step(self, most_tokens: int) -> ResumeStep:
+        """Count `next_step` as sent, or its first `most_tokens` tokens. A step that samples has only one."""
+        step = self.next_step
+        assert step is not None
+        if step.start + most_tokens < step.end:
+            self.sent_tokens += most_tokens
+            return replace(step, end=step.start + most_tokens)
+        self.sent_steps, self.sent_tokens = self.sent_steps + 1, 0
+        return step
 
     @property
     def can_continue(self) -> bool:

@@ -374,7 +374,7 @@ class SeatLoop:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
         control = decode(StepControl, frame.control, MAX_CONTROL_BYTES[frame.kind])
-        self._progress.begin_step(_tokens_of(control))
+        self._progress.begin_step(_tokens_of(control), control.context_tokens)
         tokens, carried = self._stepper.accept(control, frame.tensors)
         self._compute(frame.step, control, tokens, carried, frame.control, frame.tensors[:1])
 
@@ -387,7 +387,7 @@ class SeatLoop:
     def _run_step(self, step: int, control: StepControl, tokens: Any) -> None:
         """Run a step of this seat's own scheduler."""
         self._count_sessions()  # in a tensor group, the step waits for other ranks, which may have stopped
-        self._progress.begin_step(_tokens_of(control))
+        self._progress.begin_step(_tokens_of(control), control.context_tokens)
         if self._is_alone:
             self._compute(step, control, tokens, (), b"", ())
         else:

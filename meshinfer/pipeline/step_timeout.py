@@ -9,6 +9,9 @@ as the slowest stage. Hence
 
     decode    one of each micro-batch: measured from its sending, unless prefill steps were in flight as well
     prefill   sent back to back: measured per token and stage, and allowed for all stages
+
+A step takes a fixed time plus one that grows with the tokens that it attends to. So a step with ten times the usual context
+may take up to ten times as long.
 """
 
 from __future__ import annotations
@@ -32,16 +35,28 @@ FIRST_FLOOR_SECONDS = 5.0
 that later steps find ready."""
 SMOOTHING = 0.2
 """Weight of the newest step: the mean covers about the last ten."""
+SHORT_CONTEXT_TOKENS = 1024
+"""Up to this context, attention is a small part of a step."""
+LEAST_CHUNK_TOKENS = 8
+"""A shorter chunk may take as long as one of this size: both read all weights."""
+
+
+def context_factor(context_tokens: float, measured_tokens: float) -> float:
+    """How many times longer a step may take than one that attended to `measured_tokens`."""
+    return max(1.0, context_tokens / max(SHORT_CONTEXT_TOKENS, measured_tokens))
 
 
 @dataclass(slots=True)
 class _Mean:
     seconds: float = 0.0
+    context_tokens: float = 0.0
     seen: int = 0
 
-    def add(self, seconds: float) -> None:
+    def add(self, seconds: float, context_tokens: int) -> None:
         self.seen += 1
-        self.seconds += max(SMOOTHING, 1 / self.seen) * (seconds - self.seconds)
+        weight = max(SMOOTHING, 1 / self.seen)
+        self.seconds += weight * (seconds - self.seconds)
+        self.context_tokens += weight * (context_tokens - self.context_tokens)
 
 
 class StepTimeout:
@@ -61,19 +76,21 @@ class StepTimeout:
     def expect(self, seconds_per_token: float) -> None:
         self._expected_seconds = seconds_per_token
 
-    def allowance(self, chunk_tokens: int) -> float:
+    def allowance(self, chunk_tokens: int, context_tokens: int = 0) -> float:
         """Seconds that a step may take; `chunk_tokens` is 0 for a step that samples or runs nothing."""
         mean = self._prefill if chunk_tokens else self._decode
-        usual = mean.seconds * (chunk_tokens * self._stages if chunk_tokens else 1)
+        factor = context_factor(context_tokens, mean.context_tokens)
+        usual = factor * mean.seconds * (max(chunk_tokens, LEAST_CHUNK_TOKENS) * self._stages if chunk_tokens else 1)
         if mean.seen >= FIRST_STEPS:
             return max(FLOOR_SECONDS, FACTOR * usual)
         if not mean.seen and not chunk_tokens:
-            usual = self._chunk_seconds  # a decode step takes no longer than a prefill step
+            # A decode step takes no longer than a prefill step.
+            usual = self._chunk_seconds * context_factor(context_tokens, self._prefill.context_tokens)
         if usual:
             return max(FIRST_FLOOR_SECONDS, FIRST_FACTOR * usual)
-        return UNKNOWN_SECONDS + UNKNOWN_FACTOR * self._expected_seconds * chunk_tokens * self._stages
+        return UNKNOWN_SECONDS + UNKNOWN_FACTOR * factor * self._expected_seconds * chunk_tokens * self._stages
 
-    def observe(self, chunk_tokens: int, seconds: float, *, was_idle: bool) -> None:
+    def observe(self, chunk_tokens: int, seconds: float, *, was_idle: bool, context_tokens: int = 0) -> None:
         """Record that a step took `seconds`.
 
         Args:
@@ -81,9 +98,10 @@ class StepTimeout:
             seconds: of a prefill step, since it was sent or, if that was later, since the step before it was answered. Of a
                 decode step, since it was sent.
             was_idle: no other step was in flight when it was sent. For a decode step, other decode steps do not count.
+            context_tokens: the tokens that it attended to.
         """
         if chunk_tokens:
-            self._prefill.add(seconds / chunk_tokens / (self._stages if was_idle else 1))
+            self._prefill.add(seconds / chunk_tokens / (self._stages if was_idle else 1), context_tokens)
             self._chunk_seconds = max(self._chunk_seconds, seconds * (1 if was_idle else self._stages))
         elif was_idle:
-            self._decode.add(seconds)
+            self._decode.add(seconds, context_tokens)

@@ -1,19 +1,20 @@
 """The queue of the first stage: sessions that wait for a place, and which of them is next.
 
 Sessions that have begun come first: their clients have read part of the answer. Then come other resumed sessions, then
-new ones. Among equals, the client with the fewest running sessions goes first.
+new ones. Among equals, the client with the fewest running sessions goes first. `pipeline.kv_pool` says when one may pass another
+that does not fit into the KV pool.
 """
 
 from __future__ import annotations
 
-import itertools
 from bisect import insort_left, insort_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import NoOrigin
+from meshinfer.pipeline.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
 
@@ -24,7 +25,7 @@ MAX_WAITING_RESUMED = 4 * MAX_WAITING
 origins retry until their deadline, so this only bounds memory: some 40 bytes per token."""
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class ScheduledSession:
     """A session that waits or runs at the first stage."""
 
@@ -34,6 +35,31 @@ class ScheduledSession:
     """The channel to its origin."""
     has_begun: bool
     """It has produced tokens, or this stage kept caches of it."""
+    age: Age = (1, 0)
+    """Stays the same when it is preempted."""
+    was_preempted: bool = False
+    generated: list[int] = field(default_factory=list[int])
+    """The tokens that followed those of `record`."""
+    prefilled_tokens: int = 0
+    """The progress that its origin was told last."""
+
+    def claim(self, held_tokens: int = 0) -> PoolClaim:
+        """What it needs of the KV pool, with `held_tokens` in its cache."""
+        record, count = self.record, len(self.generated)
+        tokens, left_tokens = len(record.token_ids) + count, record.max_new_tokens - count
+        return PoolClaim(self.age, tokens, left_tokens, held_tokens, self.was_preempted)
+
+    def preempted(self, number: int) -> ScheduledSession:
+        """The session that continues this one under a new number, as if its origin had reopened it."""
+        record, count = self.record, len(self.generated)
+        record = replace(
+            record,
+            token_ids=(*record.token_ids, *self.generated),
+            emitted=record.emitted + count,
+            max_new_tokens=record.max_new_tokens - count,
+            resumed=record.resumed or count > 0,
+        )
+        return ScheduledSession(number, record, self.channel, self.has_begun, self.age, was_preempted=True)
 
     @property
     def client(self) -> tuple[str, str]:
@@ -106,12 +132,14 @@ class WaitingSessions:
         """Let a preempted session wait again, before those of the same rank."""
         insort_left(self._queue, session, key=lambda each: each.rank)
 
-    def next(self, running: Iterable[ScheduledSession]) -> ScheduledSession:
-        """The session that is admitted next; it stays in the queue until `remove`."""
+    def in_order(self, running: Iterable[ScheduledSession]) -> list[ScheduledSession]:
+        """All waiting sessions, the one with the highest priority first."""
         of_client = Counter(session.client for session in running)
-        rank = self._queue[0].rank
-        equals = itertools.takewhile(lambda session: session.rank == rank, self._queue)
-        return min(equals, key=lambda session: of_client[session.client])
+        return sorted(self._queue, key=lambda session: (session.rank, of_client[session.client]))
+
+    def next(self, running: Iterable[ScheduledSession]) -> ScheduledSession:
+        """The session with the highest priority; it stays in the queue until `remove`."""
+        return self.in_order(running)[0]
 
     def remove(self, session: ScheduledSession) -> None:
         self._queue.remove(session)

@@ -5,6 +5,9 @@ is asked for a lease recomputes it with its own numbers, so neither has to trust
 gives the same sum for any layer range of one model in constant time, for the searches; a property test
 checks that both agree.
 
+The sessions share a KV pool of context × concurrency tokens, and one may take all of it. They need most when they have equal
+lengths, because sliding windows and recurrent states grow more slowly than a session. So that case is counted.
+
 The need is monotonic: a range that contains another never needs less. The searches rely on this.
 """
 
@@ -24,8 +27,8 @@ PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
 
 PROMPTS_AT_ONCE = 4
-"""Prompts that the first stage reads in turns, one chunk of each, so that a short prompt does not wait for a long one.
-Each further prompt lets the caches of sliding windows hold another chunk, and delays the first tokens of the others."""
+"""The oldest prompts that the first stage prefills in turns, beside the shortest one. Each further prompt delays the first
+tokens of the others."""
 
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
@@ -69,7 +72,7 @@ def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithme
     """Weights and caches of the draft model, which the first stage holds as well: it guesses for one session at a time.
 
     Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
-    is counted with it, though only the first one has it.
+    is counted with it, though only the first one has it. It stops guessing when a session outgrows `context_tokens`.
     """
     if (draft := card.draft) is None:
         return 0, 0
@@ -105,7 +108,7 @@ def cache_bytes(
     above = CACHE_BLOCK_TOKENS // 2 if concurrency > 1 else 0
     full = card.cache_bytes(start, end, context_tokens, concurrency, arithmetic)
     more = sum(layer.kv_elements_per_token for layer in card.layers[start:end] if not layer.kv_tokens_limit)
-    return full + above * more * concurrency * element + untrimmed * min(PROMPTS_AT_ONCE, concurrency) * element
+    return full + above * more * concurrency * element + untrimmed * concurrency * element
 
 
 def _bytes_per_rank(layer_bytes: Iterable[int], ranks: int) -> int:
@@ -132,7 +135,8 @@ def activation_bytes(
 
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
     - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
-    - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (all but MLX's own on CPUs);
+    - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (all but MLX's own on CPUs).
+      Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
     - the second copy of a cache.
 
     Decoding needs less. Logits are computed for the last position only: 4 V bytes per session.

@@ -11,11 +11,13 @@ Like real runners:
 - The first stage gives up a step that gets no answer in time.
 - It ends the sessions of an origin that has disconnected or vanished.
 - Sessions beyond the placement's concurrency wait, those that have begun before new ones. A full queue refuses sessions.
+- Sessions share the KV pool. One that does not fit waits, and the youngest is preempted when they outgrow it.
+- While steps are answered, waiting sessions hear that the instance makes progress.
 - All ranks of a tensor group run each step, and it ends with the slowest of them.
 - A process can be in only one of MLX's rings in its life. The next epoch has to do without.
 
 Not modelled: bandwidth, real memory use (the engine counts the tokens of sessions instead), capacity that is reserved or
-given up for answers that have begun, and batching (sessions run concurrently, each at its own speed).
+given up for answers that have begun, the prefix cache, and batching (sessions run concurrently, each at its own speed).
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
 from meshinfer.testing.exact_answers import exact_token
-from meshinfer.testing.fake_admission import MAX_RETURNING, MAX_WAITING, FakeAdmission
+from meshinfer.testing.fake_admission import MAX_RETURNING, MAX_WAITING, FakeAdmission, FakeShare
 from meshinfer.testing.fake_channel import FakeChannel, certificate_of
 from meshinfer.testing.network import SimNetwork
 from meshinfer.topology.placement import RING
@@ -42,6 +44,7 @@ from meshinfer.wire.records import (
     GrammarReady,
     OpenSession,
     OriginRecord,
+    Prefilled,
     SessionFailed,
     Token,
     UseGrammar,
@@ -76,6 +79,8 @@ UNKNOWN_PATIENCE_SECONDS = 30.0
 """Minimum time for the very first step."""
 WARM_UP_TOKENS = 16
 """Tokens of the warm-up step, as in real runners."""
+REPORT_SECONDS = 1.0
+"""Between two reports to a waiting session, as in real runners."""
 DIAL_SECONDS = 2.0
 """Time limit for dialling. Real runners wait longer for a runner that is loading."""
 
@@ -116,6 +121,8 @@ class FakeFabric:
         self.witness: Callable[[Step], None] = lambda _: None
         """Called after each stage's part of a step."""
         self.max_waiting, self.max_returning = MAX_WAITING, MAX_RETURNING
+        self.slowdowns: dict[NodeId, float] = {}
+        """Factors on the duration of steps on throttled nodes."""
         self._listeners: dict[int, FakeRunner] = {}
         self._stopped: dict[NodeId, trio.Event] = {}
         """Stopped nodes, each with the event that is set when it resumes."""
@@ -235,6 +242,9 @@ class FakeRunner:
         self._nursery: trio.Nursery | None = None
         self._places = FakeAdmission()
         """On the first stage: limits the running sessions."""
+        self._shares: dict[FakeShare, tuple[SessionId, FakeChannel]] = {}
+        """On the first stage: those of running and waiting sessions."""
+        self._reported_at = 0.0
         self._tokens = 0
         self._steps = 0
         self._steps_led = 0
@@ -258,6 +268,11 @@ class FakeRunner:
     def kept(self) -> int:
         """Tokens of interrupted sessions that may be reopened."""
         return sum(self._kept.values())
+
+    @property
+    def preemptions(self) -> int:
+        """How often this first stage has preempted a session."""
+        return self._places.preemptions
 
     @property
     def pid(self) -> int:
@@ -494,11 +509,20 @@ class FakeRunner:
             return
         scope = trio.CancelScope()
         self.sessions[session.session_id] = (head_channel, scope)
+        token_ids, rank = list(session.token_ids), self._rank(session)
+        share = places.share_of(seat.placement.pool_tokens, rank, len(token_ids), session.max_new_tokens)
+        self._shares[share] = session.session_id, head_channel
         try:
             with scope:
-                async with places.one_of(seat.placement.concurrency, self._rank(session)):
-                    await self._compute(seat, session, head_channel)
+                while True:
+                    async with places.one_of(seat.placement.concurrency, rank, share):
+                        await self._compute(seat, session, head_channel, token_ids, share)
+                        return
+                    self._forget(session.session_id)  # it was preempted
+                    share.claim = replace(share.claim, held_tokens=0, was_preempted=True)
+                    rank = 0 if len(token_ids) > len(session.token_ids) else rank
         finally:
+            del self._shares[share]
             if self.sessions.get(session.session_id, (None, None))[1] is scope:
                 del self.sessions[session.session_id]
                 self._forget(session.session_id)
@@ -508,15 +532,23 @@ class FakeRunner:
         has_begun = session.emitted > 0 or (session.resumed and session.session_id in self._kept)
         return 0 if has_begun else 1 if session.resumed else 2
 
-    async def _compute(self, seat: LoadSeat, session: OpenSession, head_channel: FakeChannel) -> None:
-        """Compute all tokens of a session."""
-        token_ids = list(session.token_ids)
-        index, new = session.emitted, len(token_ids)
+    async def _compute(
+        self, seat: LoadSeat, session: OpenSession, head_channel: FakeChannel, token_ids: list[int], share: FakeShare
+    ) -> None:
+        """Compute the session's further tokens, and append them to `token_ids`."""
+        index = session.emitted + len(token_ids) - len(session.token_ids)
         while True:
-            last = await self._step(seat, session.session_id, len(token_ids) - new, new)
+            start = share.claim.held_tokens
+            end = min(start + seat.prefill_chunk_tokens, len(token_ids))
+            await self._places.hold(share, end)
+            last = await self._step(seat, session.session_id, start, end - start)
             if last is None:
                 head_channel.deliver(SessionFailed(session.session_id, "peer_lost", "a stage is gone"))
                 return
+            self._report_to_waiting()
+            if end < len(token_ids):
+                head_channel.deliver(Prefilled(session.session_id, end, len(token_ids)))
+                continue
             token = exact_token(token_ids, session.sampling.seed)
             token_ids.append(token)
             done = index + 1 - session.emitted
@@ -527,9 +559,17 @@ class FakeRunner:
                 if channel.origin == head_channel.origin:
                     channel.deliver(record)
             self._tokens += 1
-            index, new = index + 1, 1
+            index += 1
             if finish:
                 return
+            share.claim = replace(share.claim, tokens=len(token_ids), left_tokens=session.max_new_tokens - done)
+
+    def _report_to_waiting(self) -> None:
+        if shared_time() - self._reported_at >= REPORT_SECONDS:
+            self._reported_at = shared_time()
+            for share, (session_id, channel) in self._shares.items():
+                if self._places.is_waiting(share):
+                    channel.deliver(Prefilled(session_id, 0, share.claim.tokens, waiting=True))
 
     def _forget(self, session_id: SessionId) -> None:
         """On the first stage: free an ended session. Each stage tells the next one, unless that is dead or cut off."""
@@ -582,14 +622,15 @@ class FakeRunner:
 
     async def run_stage(self, step: Step, seconds: float) -> bool:
         """Run this seat's part of a step. Returns whether it can."""
-        await self._pause(seconds)
+        slowdown = self._fabric.slowdowns.get(self.node_id, 1.0)
+        await self._pause(seconds * slowdown)
         seat = self._seat
         if self.dead or self._broken or seat is None or seat.epoch != step.epoch:
             return False
         self._kept.pop(step.session_id, None)
         self.held[step.session_id] = step.start + step.tokens
         self._steps += 1
-        self._usual_seconds = 0.01 if step.tokens == 1 else self._usual_seconds
+        self._usual_seconds = 0.01 * slowdown if step.tokens == 1 else self._usual_seconds
         self._fabric.witness(step)
         return True
 

@@ -23,9 +23,11 @@ class StepsInFlight:
     """How many steps the first stage keeps in flight, as the planner has predicted it to be best."""
 
     micro_batches: Annotated[int, between(1, 4096)]
-    """Maximum number of micro-batches over which the sessions are spread."""
+    """Number of micro-batches over which the sessions are spread. Very unequal lengths need more."""
     prefill_steps: Annotated[int, between(1, 4096)]
     """Maximum number of prefill steps while other sessions wait for tokens."""
+    fuses_attention: bool = False
+    """No stage holds the attention scores of a chunk in memory, so chunks keep their size at any position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +182,10 @@ class Heartbeat:
     """Maximum of `resident_bytes` since the runner started."""
     micro_batches: Annotated[int, at_least(0)] = 0
     """On the first stage: micro-batches over which its running sessions are spread."""
+    decode_factor: Annotated[float, finite(0)] = 1.0
+    """How many times longer than `step_seconds` tells the current step may take, because it attends to more tokens."""
+    prompt_factor: Annotated[float, finite(0)] = 1.0
+    """The same for `prompt_seconds`."""
 
 
 @dataclass(frozen=True, slots=True)

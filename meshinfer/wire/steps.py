@@ -138,6 +138,11 @@ class StepControl:
     def has_guesses(self) -> bool:
         return self.samples and self.rows[0][2] > 1
 
+    @property
+    def context_tokens(self) -> int:
+        """Size of the KV cache that the step attends to, with padding."""
+        return len(self.rows) * max((position + count for _, position, count in self.rows), default=0)
+
 
 @dataclass(frozen=True, slots=True)
 class SampledToken:

@@ -173,9 +173,13 @@ class FragilePipeline:
             return broken.seat
         return None
 
+    def clock(self) -> float:
+        """Each step takes a millisecond, so that the order of steps is the same in every run."""
+        return 1000 + self.steps / 1000
+
     def _link(self, origin: Origin) -> None:
         self.tail = LastStage(origin.hear, self.stages[-1].vocab_size, CONCURRENCY)
-        self.head = FirstStage(self.load, self.stages[0], self._run_step, lambda _seconds: False)
+        self.head = FirstStage(self.load, self.stages[0], self._run_step, lambda _seconds: False, self.clock)
         for stepper in self.stages:
             stepper.sessions.count_down(0.0)
 

@@ -85,7 +85,7 @@ def test_lookup():
 
 def test_steps_with_guesses_may_take_as_long_as_reading_them(monkeypatch: pytest.MonkeyPatch):
     """Without fast kernels, a step with 15 guesses takes as long as 16 decode steps."""
-    monkeypatch.setattr(StepTimeout, "allowance", lambda _, tokens: 1.0 + tokens)
+    monkeypatch.setattr(StepTimeout, "allowance", lambda _, tokens, _context: 1.0 + tokens)
     pipeline = PatientPipeline("llama", seed=0)
     pipeline.run([wanted(1, [1, 2, 3, 4] * 9, 20, GREEDY)])
     assert pipeline.waits
@@ -100,6 +100,6 @@ class PatientPipeline(StaggeredPipeline):
         self.waits: list[tuple[int, float]] = []
 
     def _wait(self, seconds: float) -> bool:
-        if seconds and (control := self.head._pending[0].control).has_guesses:
+        if seconds and (control := next(iter(self.head._pending)).control).has_guesses:
             self.waits.append((control.rows[0][2], seconds))
         return super()._wait(seconds)

@@ -36,7 +36,7 @@ class StaggeredPipeline(FragilePipeline):
     def _epoch(self, origin: Origin) -> int | None:
         self.queues = [deque() for _ in self.stages]
         self.tail = LastStage(origin.hear, VOCABULARY, CONCURRENCY)
-        self.head = FirstStage(self.load, self.stages[0], self._run_step, self._wait)
+        self.head = FirstStage(self.load, self.stages[0], self._run_step, self._wait, self.clock)
         for stepper in self.stages:
             stepper.sessions.count_down(0.0)
         for record in origin.unfinished(self.load.epoch):

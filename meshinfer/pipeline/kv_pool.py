@@ -1,0 +1,82 @@
+"""The rules by which the sessions of an instance share its KV pool: who is admitted, and who is preempted. Pure.
+
+Most requests are open-ended, so a session counts with the tokens that it has, not with those that it may generate.
+
+- A session is admitted if its tokens fit beside those of the running ones, with some headroom for each.
+- A short one may also borrow what a long prompt has not filled yet.
+- Later sessions may pass one that does not fit, but only while older sessions are in its way. So nobody starves.
+- When the running sessions outgrow the pool, the youngest is preempted. The oldest always continues.
+
+The first stage (`pipeline.first_stage`) and the simulated engine (`testing.fake_admission`) follow these rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+HEADROOM_TOKENS = 128
+"""Room to grow that each session must have when another is admitted; in a small pool, a sixteenth of it. With more,
+sessions are preempted less often and wait more often."""
+BORROWING_TOKENS = 512
+"""Longest session that may borrow. If it does not end in time it is preempted, and may lose its KV cache."""
+
+Age = tuple[int, int]
+"""The lowest is the oldest: 0 for a session that had begun before a repair and else 1, then the number of its arrival."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolClaim:
+    """What one session needs of the pool."""
+
+    age: Age
+    tokens: int
+    """Its prompt and what it has generated."""
+    left_tokens: int
+    """The most that it may still generate."""
+    held_tokens: int = 0
+    """Those in its KV cache now."""
+    was_preempted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class KvPool:
+    """A pool of `tokens` tokens."""
+
+    tokens: int
+
+    def spare_tokens(self, running: Iterable[PoolClaim]) -> int:
+        """What is left when all prompts are prefilled and each session has its headroom. May be negative."""
+        return self.tokens - sum(self._wanted(claim) for claim in running)
+
+    def fits(self, claim: PoolClaim, running: Sequence[PoolClaim], reserved_tokens: int = 0) -> bool:
+        """Whether the session can run beside `running`, and leave `reserved_tokens` free."""
+        wanted = self._wanted(claim) + reserved_tokens
+        if wanted <= self.spare_tokens(running) or not (running or reserved_tokens):
+            return True
+        may_borrow = claim.tokens <= BORROWING_TOKENS and not claim.was_preempted
+        return may_borrow and wanted <= self.tokens - sum(one.held_tokens + self._headroom(one) for one in running)
+
+    def next_admitted(
+        self, waiting: Iterable[PoolClaim], running: Sequence[PoolClaim], reserved_tokens: int = 0
+    ) -> int | None:
+        """The index of the session to admit now, if any.
+
+        Args:
+            waiting: in the order of their priority.
+            running: all admitted sessions.
+            reserved_tokens: stay free for sessions that had begun before a repair.
+        """
+        for index, claim in enumerate(waiting):
+            reserved = reserved_tokens if claim.age[0] else 0
+            if self.fits(claim, running, reserved):
+                return index
+            if self.fits(claim, [one for one in running if one.age < claim.age]):
+                break
+        return None
+
+    def _wanted(self, claim: PoolClaim) -> int:
+        return max(claim.tokens + self._headroom(claim), claim.held_tokens + 1)
+
+    def _headroom(self, claim: PoolClaim) -> int:
+        return min(claim.left_tokens, HEADROOM_TOKENS, self.tokens // 16)

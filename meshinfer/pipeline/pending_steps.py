@@ -1,0 +1,130 @@
+"""The steps that the first stage has issued and the last one has not answered, and what their times tell. Pure.
+
+The last stage answers in order. The time of each step sets the timeout of later ones (`pipeline.step_timeout`), the size of
+later chunks (`pipeline.chunk_size`), and what its sessions are charged (`pipeline.fair_share`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.pipeline.step_timeout import FACTOR, StepTimeout
+from meshinfer.wire.steps import StepControl
+
+
+@dataclass(slots=True)
+class PendingStep:
+    """A step in flight."""
+
+    step: int
+    control: StepControl
+    issued_at: float
+    sent_at: float
+    """When the first stage had finished its part."""
+    tells_time: bool = False
+    """Its whole time in the pipeline is typical: there was no other step, or all were decode steps."""
+    follows_chunk: bool = False
+    """It was issued while a prefill chunk was in flight."""
+    seconds: float = 0.0
+    """Once it is answered. A chunk's time in the slowest stage; else its time in the pipeline, but not behind chunks."""
+
+    @property
+    def is_decode(self) -> bool:
+        return self.control.samples and not self.control.parts
+
+    @property
+    def chunk_tokens(self) -> int:
+        return 0 if self.control.samples or self.control.recalls else sum(count for _, _, count in self.control.rows)
+
+    @property
+    def sessions(self) -> list[int]:
+        return [number for number, _, _ in self.control.rows]
+
+
+class PendingSteps:
+    """The steps in flight, oldest first.
+
+    Args:
+        stages: number of stages.
+        later_layers: layers of the later stages for each layer of the first one.
+    """
+
+    def __init__(self, stages: int, later_layers: float) -> None:
+        self._stages, self._later_layers = stages, later_layers
+        self.timeout = StepTimeout(stages)
+        self._steps: deque[PendingStep] = deque()
+        self._issued = 0
+        self._answered_at = 0.0
+        self._chunk_answered_at = 0.0
+
+    def __iter__(self) -> Iterator[PendingStep]:
+        return iter(self._steps)
+
+    @property
+    def awaits_answer(self) -> bool:
+        """Whether an answer is due. The very first step is answered when all stages are connected."""
+        return bool(self._steps) and not self._steps[-1].control.asks_for_kept
+
+    def issue(self, control: StepControl, now: float) -> PendingStep:
+        """Number the next step. The caller sets its `sent_at`."""
+        self._issued += 1
+        pending = PendingStep(self._issued, control, now, now, tells_time=not self._steps)
+        pending.follows_chunk = any(other.chunk_tokens for other in self._steps)
+        if pending.is_decode:
+            pending.tells_time = all(other.is_decode for other in self._steps)
+        else:
+            self.may_be_noticed_late()
+        if self._steps and self._steps[0].control.asks_for_kept:
+            self._steps[0].issued_at = self._steps[0].sent_at = now  # until now, a stage may have been loading
+        self._steps.append(pending)
+        return pending
+
+    def may_be_noticed_late(self) -> None:
+        """The first stage is busy with something else, so the times of the steps in flight are not typical."""
+        for pending in self._steps:
+            pending.tells_time = False
+
+    def answered(self, step: int, now: float) -> PendingStep:
+        """Remove the oldest step and measure it.
+
+        Raises:
+            ProtocolError: `step` is another one.
+        """
+        if not self._steps or step != self._steps[0].step:
+            oldest = self._steps[0].step if self._steps else "none"
+            raise ProtocolError(f"an answer to step {step}", expected=f"one to the oldest step in flight: {oldest}")
+        pending = self._steps.popleft()
+        control = pending.control
+        # Exclude cache lookups, resume steps and speculative steps from the timeout's averages.
+        if control.cache and not (control.recalls or control.parts or control.has_guesses):
+            # Answers to decode steps may arrive together, so only the whole time says something.
+            since = pending.sent_at if pending.is_decode else max(pending.sent_at, self._answered_at)
+            self.timeout.observe(
+                pending.chunk_tokens, now - since, was_idle=pending.tells_time, context_tokens=control.context_tokens
+            )
+        pending.seconds = now - max(pending.issued_at, self._chunk_answered_at)
+        if pending.chunk_tokens:
+            if not pending.follows_chunk:
+                pending.seconds /= control.parts.count("compute") or self._stages
+            pending.seconds = max(pending.seconds, pending.sent_at - pending.issued_at)
+            self._chunk_answered_at = now
+        self._answered_at = now
+        return pending
+
+    def oldest_due(self) -> tuple[int, float, float]:
+        """The oldest step: its number, when the wait for its answer began, and how many seconds it may last."""
+        oldest = self._steps[0]
+        control = oldest.control
+        allowed = self.timeout.allowance(oldest.chunk_tokens, control.context_tokens)
+        if control.has_guesses:  # without fast kernels, each of them takes as long as a decode step
+            allowed = max(allowed, self.timeout.allowance(control.rows[0][2], control.context_tokens))
+        # No average predicts a step that copies a long KV cache, but the first stage had to copy its part as well.
+        allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))
+        return oldest.step, max(oldest.sent_at, self._answered_at), allowed
+
+    def wait_again(self, now: float) -> None:
+        """Begin the wait for the oldest step anew."""
+        self._answered_at = now
