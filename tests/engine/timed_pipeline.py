@@ -93,6 +93,7 @@ class TimedPipeline:
             draft=None,
         )
         self._first_stage = first_stage.FirstStage(load, stepper, self._run_step, self._wait)
+        self._first_stage.expect(times.prompt_token_seconds / stages)
 
     def run(self, requests: Sequence[tuple[float, int, int]]) -> list[list[float]]:
         """Answer requests of (time of arrival, prompt tokens, answer tokens). Returns the times of each one's tokens."""
