@@ -4,7 +4,7 @@
 
 The response has a line of JSON each second, `{"done_bytes": 1, "total_bytes": 2}`, and a last one: `{"complete": true}` or
 `{"error": {…}}`. What has arrived is kept if the client disconnects, and the next request continues. `POST /models/pull`
-also asks the hub (`pulling`).
+also asks the hub (`pulling`). A model that only another program on this node holds is taken from there.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.description import JSON, LINES, described
 from meshinfer.api.errors import BadParameter
+from meshinfer.api.model_names import mesh_name
 from meshinfer.api.progress_lines import ProgressLines
+from meshinfer.api.pulling import take_found_model
 from meshinfer.api.validation import what_is
 from meshinfer.models.catalogue import parse_model_name
 
@@ -43,7 +45,8 @@ class FetchingApi:
         body = await read_json_object(request, _MAX_BODY_BYTES)
         if not isinstance(name := body.get("model"), str):
             raise BadParameter("model", what_is("model", name), expected="the name of a model")
-        model_id = parse_model_name(name)
+        await take_found_model(self._backend, name)
+        model_id = parse_model_name(mesh_name(name, (entry.model_id for entry in self._backend.models())))
         await self._backend.model_card(model_id)  # an unknown model has a proper status
         line = {"done_bytes": 0, "total_bytes": 0}
 

@@ -6,6 +6,7 @@
 |                       | `{"complete": true}` or `{"error": {…}}`. Disconnecting cancels it.                 |
 |                       | With `"background": true` it goes on alone, and the response is its first line.     |
 |                       | With `"spread": true` each node of the mesh gets only the layers that it would run. |
+| GET /models/found     | the models that other programs hold on this node, and the mesh does not have        |
 | GET /pulls            | the running pulls, and those in the background that failed                          |
 | DELETE /pulls/{model} | cancels one, with `?node=bob` on that node; pulling again continues where it stopped |
 | DELETE /models/{model}| deletes a model's files from this node                                              |
@@ -14,11 +15,13 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from typing import (
     Any,
     NotRequired,  # pydantic needs these before Python 3.12
 )
 
+import trio
 from pydantic import BaseModel
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -35,12 +38,20 @@ from meshinfer.api.node_names import node_named
 from meshinfer.api.progress_lines import ProgressLines
 from meshinfer.api.unloading import unload_idle
 from meshinfer.api.validation import shown, what_is
+from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
+from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name, resolve
+from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.other_stores import FoundModel, find_model, not_stored
+from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
 
 _MAX_BODY_BYTES = 4096
+_MAX_NAME_CHARACTERS = 256
+_ANNOUNCE_SECONDS = 10.0
+"""How long to wait until this node announces a model that it has stored. It looks every 2 s."""
 
 
 class _PullBody(TypedDict):
@@ -48,6 +59,20 @@ class _PullBody(TypedDict):
     background: NotRequired[bool | None]
     spread: NotRequired[bool | None]
     """Each node of the mesh gets the layers that it would run, instead of this node everything."""
+
+
+class _FoundModel(TypedDict):
+    name: str
+    """What the other program calls it."""
+    model_id: str
+    program: str
+    size_bytes: int
+    problem: str
+    """Why it cannot run here; empty if no reason is known."""
+
+
+class _FoundAnswer(TypedDict):
+    found: list[_FoundModel]
 
 
 class _CancelQuery(BaseModel):
@@ -64,6 +89,7 @@ class PullingApi:
     def routes(self) -> list[Route]:
         return [
             Route("/models/pull", self._pull, methods=["POST"]),
+            Route("/models/found", self._found),
             Route("/pulls", self._list),
             Route("/pulls/{model:path}", self._cancel, methods=["DELETE"]),
             Route("/models/{model:path}", self._delete, methods=["DELETE"]),
@@ -82,6 +108,17 @@ class PullingApi:
             pull = self._backend.pulls.begin(model_id, in_background=True, spread=spread)
             return JSONResponse(pull_json(pull), 202)
         return follow_pull(self._backend, model_id, self._settings, spread=spread)
+
+    @described(answer=_FoundAnswer)
+    async def _found(self, request: Request) -> Response:
+        """The models that Ollama, LM Studio and the hub's cache hold on this node, and that the mesh does not have."""
+        del request
+        found = await trio.to_thread.run_sync(not_stored, ModelStore(self._settings.models_path))
+        held = {entry.model_id for entry in self._backend.models()}
+        fields = _FoundModel.__annotations__
+        return JSONResponse(
+            {"found": [{name: getattr(each, name) for name in fields} for each in found if each.model_id not in held]}
+        )
 
     @described(answer=PullsAnswer)
     async def _list(self, request: Request) -> Response:
@@ -125,8 +162,41 @@ def model_to_pull(backend: Backend, name: str) -> ModelId:
         UnknownModel: it is a short name that nobody knows. The text suggests similar ones.
     """
     held = {entry.model_id for entry in backend.models()}
+    if found := _found_instead(name, held):
+        return found.model_id
     exact = parse_model_name(mesh_name(name, held))
     return exact if exact in held else resolve(name)
+
+
+async def take_found_model(backend: Backend, name: object) -> None:
+    """Store the model of this name, without a download, if another program on this node holds it and the mesh does not.
+
+    Raises:
+        MeshinferError: as a pull.
+    """
+
+    def held() -> set[ModelId]:
+        return {entry.model_id for entry in backend.models()}
+
+    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARACTERS or _is_among(name, known := held()):
+        return
+    if found := await trio.to_thread.run_sync(_found_instead, name, known):
+        await backend.fetch(found.model_id, lambda _done, _total: None)
+        with trio.move_on_after(_ANNOUNCE_SECONDS):
+            await wait_until(lambda: found.model_id in held(), 0.1)
+
+
+def _found_instead(name: str, held: set[ModelId]) -> FoundModel | None:
+    """The model of this name in another program's store, unless it is among the `held` ones."""
+    found = None if _is_among(name, held) else find_model(name)
+    return found if found and found.model_id not in held else None
+
+
+def _is_among(name: str, held: set[ModelId]) -> bool:
+    with suppress(BadInput):
+        if parse_model_name(name) in held:
+            return True
+    return ollama_id(name) in held
 
 
 def follow_pull(

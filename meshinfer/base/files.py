@@ -6,8 +6,12 @@ synced, so that the name survives a power failure too. A crash leaves either the
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import fcntl
 import os
+import stat
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,9 +37,10 @@ def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> boo
             os.fsync(file.fileno())
         if replace:
             temporary.replace(path)
-        else:
-            # Unlike a rename, a hard link fails if the name exists: of two agents that start at once, one wins.
-            path.hardlink_to(temporary)
+        # Unlike a rename, a hard link fails if the name exists: of two agents that start at once, one wins.
+        elif not link(temporary, path):
+            path.touch(mode=0o600, exist_ok=False)  # so does this, on a disk without links
+            temporary.replace(path)
     except FileExistsError:
         return False
     finally:
@@ -49,8 +54,47 @@ def sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):  # network disks cannot sync a directory
+            raise
     finally:
         os.close(descriptor)
+
+
+def link(source: Path, target: Path) -> bool:
+    """Make `target` a hard link to `source`. False if that fails: on another disk, or on one without links."""
+    try:
+        os.link(source, target)
+    except OSError:
+        return False
+    return True
+
+
+def clone(source: Path, target: Path) -> bool:
+    """Create `target` as a copy-on-write clone of `source`. False unless both are on one APFS, Btrfs or XFS disk."""
+    if sys.platform == "darwin":
+        if ctypes.CDLL(None).clonefile(os.fsencode(source.resolve()), os.fsencode(target), 0) != 0:
+            return False
+        target.chmod(0o644)
+        return True
+    with source.open("rb") as reading, target.open("xb") as writing:
+        try:
+            fcntl.ioctl(writing.fileno(), _FICLONE, reading.fileno())
+        except OSError:
+            pass
+        else:
+            return True
+    target.unlink()
+    return False
+
+
+def has_modes(directory: Path) -> bool:
+    """Whether the disk of `directory` can keep a file from other users. exFAT and some network disks cannot."""
+    try:
+        with tempfile.NamedTemporaryFile(dir=directory, prefix=".modes.") as file:  # created with mode 0600
+            return not Path(file.name).stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    except OSError:
+        return True
 
 
 def copy_range(source: Path, start: int, target: Path, to: int, length: int) -> None:
@@ -83,6 +127,7 @@ def _copy_some(reading: int, start: int, writing: int, to: int, length: int) -> 
 
 
 DISK_BLOCK_BYTES = 4096
+_FICLONE = 0x40049409
 _MOST_AT_ONCE = 2**30
 _CANNOT_COPY = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 """Between other disks, or on file systems or systems without it."""

@@ -38,6 +38,7 @@ from meshinfer.engine.stage import Stage, state_of
 from meshinfer.engine.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.tensor_group import Division, TensorGroup, dividing_heads, shard
 from meshinfer.engine.tensor_uses import FileTensor, recorded_tensors, tensor_uses, unchanged_tensors
+from meshinfer.models.adapters import ADAPTER
 from meshinfer.models.context import longest_context
 from meshinfer.models.digests import digest_of
 from meshinfer.models.own_code import code_files
@@ -358,8 +359,8 @@ def _per(whole: TensorBytes, parts: int) -> TensorBytes:
 
 def tensor_degrees(model: nn.Module, text: Mapping[str, Any]) -> tuple[int, ...]:
     """Numbers of ranks into which mlx-lm can shard the layers: divisors of heads, widths and quantisation groups."""
-    if not hasattr(model, "shard") or text.get("model_type") in _NOT_SHARDED:
-        return ()
+    if not hasattr(model, "shard") or text.get("model_type") in _NOT_SHARDED or ADAPTER in text:
+        return ()  # mlx-lm cannot shard layers with LoRA
     heads = _heads(text)
     kv_heads = _integer(text, "num_key_value_heads") or heads
     hidden = _integer(text, "hidden_size", "n_embd", "d_model")

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.filenames import WEIGHTS_PATTERN, is_weights
+from meshinfer.models.filenames import CONFIG, WEIGHTS_PATTERN, is_weights
+from meshinfer.models.json_file import plain_text
 from meshinfer.models.weight_files import WeightFiles, find_weight_files
 
 
@@ -45,6 +46,8 @@ def directory_with(directory: Path, weights: Collection[str]) -> Generator[Path]
     """
     with tempfile.TemporaryDirectory(prefix="meshinfer-weights-") as temporary:
         for path in directory.iterdir():
-            if path.name in weights or not is_weights(path.name):
+            if path.name in (CONFIG, "generation_config.json"):  # mlx-lm reads no byte order mark
+                (Path(temporary) / path.name).write_bytes(plain_text(path.read_bytes()))
+            elif path.name in weights or not is_weights(path.name):
                 (Path(temporary) / path.name).symlink_to(path.resolve())
         yield Path(temporary)

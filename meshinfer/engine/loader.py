@@ -2,7 +2,7 @@
 
 1. `engine.headers` checks the headers of all tensor files before MLX opens one.
 2. mlx-lm builds the model with lazy parameters. Where a GGUF file's blocks are stored, its layers become those of
-   `engine.block_layers`, and without the CPU kernels MLX's own.
+   `engine.block_layers`, and without the CPU kernels MLX's own. An adapter is applied (`engine.adapters`).
 3. On a CPU, activations become float32 (`engine.cpu.float32`). Without the CPU kernels, float parameters and
    quantisation scales become float32 too, lazily.
 4. The model becomes a `Stage`. The graph of one step tells which parameters it reads (`engine.graph`): those of its
@@ -32,6 +32,7 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
 from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.engine.adapters import apply_adapter
 from meshinfer.engine.block_layers import BLOCKS, convert_blocks, use_blocks, without_unused
 from meshinfer.engine.cpu.float32 import compute_in_float32
 from meshinfer.engine.graph import LazyGraph
@@ -40,6 +41,7 @@ from meshinfer.engine.stage import Stage
 from meshinfer.engine.structure import Structure, arrays_in, layers_of
 from meshinfer.engine.tensor_group import TensorGroup, shard
 from meshinfer.engine.tensor_uses import PartialFiles, recorded_tensors, unchanged_tensors
+from meshinfer.models.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.filenames import CONFIG, STORED_RANGES, missing_shards
 from meshinfer.models.json_file import read_json
 from meshinfer.models.own_code import called, check_code, is_trusted
@@ -161,6 +163,8 @@ def open_model(directory: Path) -> tuple[nn.Module, dict[str, Any]]:
         if not weights.additional:
             raise
         model, config = _build(directory, weights.all)
+    if ADAPTER in config:
+        apply_adapter(model, directory, config)
     return model, config
 
 
@@ -227,7 +231,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
 
 def _build(directory: Path, weights: Collection[str]) -> tuple[nn.Module, dict[str, Any]]:
     try:
-        with directory_with(directory, weights) as chosen:
+        with directory_with(directory, set(weights) - {STORED_ADAPTER}) as chosen:
             return _load(directory, chosen, strict=True)
     except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError) as error:
         # If config and tensors do not match, mlx-lm's model code fails with any of these.

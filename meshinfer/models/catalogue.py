@@ -164,6 +164,8 @@ def _origin(store: ModelStore, model_id: ModelId) -> str:
     """Where a stored model came from, without digests and revisions."""
     manifest = store.manifest(model_id)
     kind, _, place = manifest.source.partition(" ") if manifest else ("", "", "")
+    if kind == "ollama":
+        return f"from Ollama's {place}"
     if kind == "peer":
         return "from another node"
     return f"from {kind} {re.sub(r'@[0-9a-f]{40}$| of [0-9]+ bytes, [0-9]+$', '', place)}" if kind else ""

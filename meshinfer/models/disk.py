@@ -8,12 +8,13 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, MeshinferError, NoRoom
+from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused
 from meshinfer.base.files import sync
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+_GONE = (errno.EIO, errno.ENODEV, errno.ENXIO, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN)
 _FORBIDDEN = (errno.EACCES, errno.EPERM, errno.EROFS)
 
 
@@ -22,11 +23,24 @@ def directory_name(model_id: ModelId) -> str:
     return model_id.replace("/", "--")
 
 
-def publish_directory(source: Path, destination: Path) -> None:
-    """Move a finished directory to its place atomically, so that it is complete or absent even after a power cut."""
+def paths_like(directory: Path, pattern: str) -> list[Path]:
+    """The paths below `directory` that match `pattern`, sorted; none if its disk does not answer."""
+    try:
+        return sorted(directory.glob(pattern))
+    except OSError:
+        return []
+
+
+def publish_directory(source: Path, destination: Path, aside: Path | None = None) -> None:
+    """Move a finished directory to its place atomically, so that it is complete or absent even after a power cut.
+
+    With `aside`, the directory that is in that place is moved there.
+    """
     for path in source.rglob("*"):
         sync(path)
     sync(source)
+    if aside is not None:
+        destination.rename(aside)
     source.rename(destination)
     sync(destination.parent)
 
@@ -41,7 +55,7 @@ def require_free(directory: Path, need_bytes: int, what: str) -> None:
     if need_bytes > free_bytes:
         raise NoRoom(
             f"{what} needs {format_bytes(need_bytes)} on the disk of {directory}, which has {format_bytes(free_bytes)}",
-            do="free some space, or put MESHINFER_HOME on a larger disk",
+            do="free some space, or store models on a larger disk: `meshinfer config set models_dir PATH`",
         )
 
 
@@ -52,6 +66,7 @@ def disk_errors(directory: Path) -> Generator[None]:
     Raises:
         NoRoom: the disk is full. What was written is kept.
         BadInput: the directory is not writable.
+        Refused: the disk was disconnected.
     """
     try:
         yield
@@ -66,6 +81,11 @@ def disk_errors(directory: Path) -> Generator[None]:
             ) from error
         if error.errno in _FORBIDDEN:
             raise BadInput(
-                f"cannot write in {directory}: {error}", do="fix its permissions, or set MESHINFER_HOME"
+                f"cannot write in {directory}: {error}",
+                do="fix its permissions, or `meshinfer config set models_dir PATH`",
+            ) from error
+        if error.errno in _GONE:
+            raise Refused(
+                f"the disk of {directory} does not answer ({error.strerror})", do="connect it, and try again"
             ) from error
         raise

@@ -7,6 +7,7 @@ The manifest is written last, so it exists only if all files were verified. Node
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -14,7 +15,7 @@ import msgspec
 
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import CorruptModel, ProtocolError
-from meshinfer.base.ids import ModelId, parse_model_id
+from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
 from meshinfer.models.filenames import CONFIG, TOKENIZER, is_model_file, is_text_file, is_weights
 from meshinfer.models.own_code import is_code
 from meshinfer.wire.messages import ModelFile, ModelInfo
@@ -24,6 +25,18 @@ MAX_TEXT_BYTES = 256 * 1024 * 1024
 """Limit for all text files of a model together. The largest tokenizers have 40 MB."""
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """What a later pull needs to tell whether the source has changed."""
+
+    origin: str = ""
+    """An absolute path, or a repository of the hub."""
+    state: str = ""
+    """The result of `ChangingSource.look`."""
+    base: str = ""
+    """The base model of an adapter, if the user named it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +51,14 @@ class Manifest:
     info: ModelInfo
     hub: Annotated[str, sized(0, 2048)] = ""
     """Address of the hub or mirror that has these weight files; empty if none is known."""
+    provenance: Provenance = Provenance()
+
+    @property
+    def origin(self) -> str:
+        """The path or the hub repository to look at for a newer version; empty if none is known."""
+        kind, _, place = self.source.partition(" ")
+        of_earlier_release = {"directory": place, "gguf": place.rpartition(" of ")[0], "hub": place.rpartition("@")[0]}
+        return self.provenance.origin or of_earlier_release.get(kind, self.info.repository.rpartition("@")[0])
 
     @property
     def hub_source(self) -> str:
@@ -94,6 +115,11 @@ def check_info(info: ModelInfo, model_id: ModelId) -> None:
     text_bytes = sum(file.size_bytes for file in text_files(info))
     if text_bytes > MAX_TEXT_BYTES:
         raise ProtocolError(f"{text_bytes} bytes of text files for {model_id}", expected=f"at most {MAX_TEXT_BYTES}")
+
+
+def files_digest(files: Iterable[ModelFile]) -> str:
+    """16 hex digits that differ if any file does. The model's own digest covers only its config and weights."""
+    return digest_hex(*sorted(f"{file.name} {file.sha256}".encode() for file in files), length_bytes=8)
 
 
 def text_files(info: ModelInfo) -> tuple[ModelFile, ...]:

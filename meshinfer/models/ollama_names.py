@@ -14,6 +14,7 @@ from meshinfer.base.ids import ModelId
 LATEST = ":latest"
 """Ollama's tag for names without one. Its clients add it to names that they show or send."""
 
+_OLLAMA_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/:-]{0,255}")
 _WORD = re.compile(r"(?:q|mxfp|nvfp|bf|fp)\d+|v?\d+(?:\.\d+)*[a-z]*|[a-z]+")
 _SAME_MODEL = re.compile(
     r"meta|instruct|it|chat|hf|mlx"
@@ -25,8 +26,22 @@ _SAME_MODEL = re.compile(
 
 def models_named(name: str, model_ids: Iterable[ModelId]) -> list[ModelId]:
     """Those of `model_ids` that `name` can mean."""
+    model_ids = list(model_ids)
+    if (own := ollama_id(name)) in model_ids:
+        return [own]
     wanted = _words(name.removesuffix(LATEST))
     return [model_id for model_id in model_ids if wanted and _matches(wanted, _words(model_id.rpartition("/")[2]))]
+
+
+def ollama_id(name: str) -> ModelId | None:
+    """The id that a model from Ollama's store gets here: `ollama/llama3.2-1b` for `llama3.2:1b`. None for other text."""
+    name = name.strip().removeprefix("registry.ollama.ai/").removeprefix("library/").removesuffix(LATEST)
+    return ModelId(f"ollama/{id_part(name)}") if _OLLAMA_NAME.fullmatch(name) else None
+
+
+def id_part(text: str) -> str:
+    """`text` with only the characters that the owner or the name in an id can have."""
+    return re.sub(r"\.{2,}", ".", re.sub(r"[^A-Za-z0-9._]+", "-", text)).strip("-._")[:96].rstrip("-.")
 
 
 def _words(name: str) -> list[str]:

@@ -32,12 +32,13 @@ import xxhash
 
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import CorruptModel, ProtocolError
-from meshinfer.base.files import status_of, sync, write_atomically
+from meshinfer.base.files import link, status_of, sync, write_atomically
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.disk import directory_name, disk_errors, require_free
+from meshinfer.models.disk import directory_name, disk_errors, paths_like, require_free
 from meshinfer.models.divided_tensors import read_range, write_range
 from meshinfer.models.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info
+from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.pieces import (
     ENDS,
     EVERY,
@@ -272,8 +273,7 @@ class ModelPart:
             NoRoom: the disk is full.
         """
         file = next(file for file in self.index.files if file.name == name)
-        if self.files.name != _GROUPED or not file.divided:
-            target.hardlink_to(self.files / name)
+        if (self.files.name != _GROUPED or not file.divided) and link(self.files / name, target):
             return
         require_free(target.parent, sum(file.lengths), f"storing all of {self.info.card.model_id}")
         buffer = piece_buffer()
@@ -328,23 +328,24 @@ class ModelPart:
 class PartStore:
     """All parts below `HOME/models`. Methods block on disk I/O."""
 
-    def __init__(self, models: Path) -> None:
+    def __init__(self, models: Path, home: Path | None = None) -> None:
+        """With the `home` that `models` belongs to, nothing is written while its disk is missing."""
         self.root = models / ".parts"
+        self._directory = ModelsDirectory(models, home)
         self._open: dict[Path, ModelPart] = {}
         self._lock = threading.Lock()
         self._beginning = threading.Lock()
         """Two fetches of one model share one part."""
 
     def find(self, model_id: ModelId, digest: str = "") -> ModelPart | None:
-        """The stored part of a model; with an empty digest, of any version."""
-        for part in self.all():
-            if part.info.card.model_id == model_id and digest in {"", part.info.card.digest}:
-                return part
-        return None
+        """The stored part of a model; with an empty digest, of its newest version."""
+        found = (part for part in self.all() if part.info.card.model_id == model_id)
+        fitting = (part for part in found if digest in {"", part.info.card.digest})
+        return max(fitting, key=lambda part: part.info.pulled_at_ms, default=None)
 
     def all(self) -> tuple[ModelPart, ...]:
         """All readable parts, those used last first."""
-        found = sorted(self.root.glob("*/index"), key=_last_use, reverse=True)
+        found = sorted(paths_like(self.root, "*/index"), key=_last_use, reverse=True)
         return tuple(part for path in found if (part := self._read(path.parent)) is not None)
 
     def announced_parts(self) -> tuple[HeldPart, ...]:
@@ -370,6 +371,7 @@ class PartStore:
         """
         check_info(info, info.card.model_id)
         check_index(index, info.files)
+        self._directory.require()
         with self._beginning:
             return self._begin(info, index, for_rank)
 
@@ -377,7 +379,7 @@ class PartStore:
         root = self.root / self._name(info)
         known = self._read(root)
         merged = known.index.merged(index) if known else None
-        if known is not None and known.index == merged:
+        if known is not None and known.index == merged and info.pulled_at_ms <= known.info.pulled_at_ms:
             os.utime(root / "index")
             return known
         with disk_errors(self.root):
@@ -391,11 +393,16 @@ class PartStore:
             files = _files_in(root)
             if is_new := not files.exists():
                 files = root / (_GROUPED if for_rank and any(file.divided for file in index.files) else files.name)
-            for file in info.files:
-                path = files / file.name
-                path.parent.mkdir(parents=True, exist_ok=True)
-                with path.open("ab") as opened:
-                    opened.truncate(file.size_bytes)
+            try:
+                for file in info.files:
+                    path = files / file.name
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    with path.open("ab") as opened:
+                        opened.truncate(file.size_bytes)
+            except OSError:
+                if is_new:  # on a disk without holes, such as exFAT, the files have filled it
+                    shutil.rmtree(root, ignore_errors=True)
+                raise
             write_description(root / "index", info, index)
         with self._lock:
             part = self._open[root] = ModelPart(root, info, index, is_new=is_new)
@@ -404,8 +411,11 @@ class PartStore:
     def free_bytes(self, in_use: Collection[str]) -> int:
         """Disk space that `evict_to_fit` can provide."""
         unused = sum(part.size_bytes for part in self.all() if part.info.card.digest not in in_use)
-        exists = next(place for place in (self.root, *self.root.parents) if place.exists())
-        return shutil.disk_usage(exists).free + unused
+        try:
+            exists = next(place for place in (self.root, *self.root.parents) if place.exists())
+            return 0 if self._directory.is_missing() else shutil.disk_usage(exists).free + unused
+        except OSError:
+            return 0
 
     def evict_to_fit(self, need_bytes: int, what: str, in_use: Collection[str]) -> None:
         """Delete parts that were not used for the longest time until the disk has `need_bytes` free.
@@ -415,6 +425,7 @@ class PartStore:
         Raises:
             NoRoom: that is not enough.
         """
+        self._directory.require()
         with disk_errors(self.root):
             self.root.mkdir(parents=True, exist_ok=True)
             for part in reversed(self.all()):
@@ -443,7 +454,7 @@ class PartStore:
     def _read(self, root: Path) -> ModelPart | None:
         with self._lock:
             if known := self._open.get(root):
-                if (root / "index").exists():
+                if _last_use(root / "index"):
                     return known
                 del self._open[root]  # deleted by another process
             found = read_description(root / "index")

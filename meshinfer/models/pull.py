@@ -1,4 +1,13 @@
-"""Pulls a model from any source except peers: a known alias, a hub repository, a directory or a GGUF file.
+"""Pulls a model from any source except peers: an alias, a hub repository, a path, or another program's store.
+
+A pull of a stored model looks at its source again:
+
+| source | stored files | result |
+|---|---|---|
+| unchanged | intact | nothing is read or fetched |
+| changed | any | the new version replaces the old one, once it is complete and verified |
+| unchanged | damaged | repaired |
+| unreachable | intact | kept, with a note |
 
 The command line and the API both use `pull`. It blocks for minutes, so an event loop must run it in a thread. It reports
 its progress after each chunk and can be stopped there; the next pull continues. Pulling from peers is asynchronous and
@@ -7,27 +16,27 @@ therefore separate (`sources.peer`).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, CorruptModel, UnknownModel
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.files import sizes_below
-from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.models.catalogue import SMOLLM2_ID, resolve
+from meshinfer.base.ids import ModelId
+from meshinfer.models.adapters import has_adapter
+from meshinfer.models.catalogue import SMOLLM2_ID
 from meshinfer.models.download_rate import remember_rate
 from meshinfer.models.engine_jobs import Describe, describe
-from meshinfer.models.gguf_parts import name_of_whole
-from meshinfer.models.hub_address import HUB_PREFIXES
-from meshinfer.models.manifest import Manifest
-from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.manifest import Manifest, Provenance, files_digest
+from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull_notes import noted
-from meshinfer.models.sources import SharingSource, Source
-from meshinfer.models.sources.directory import DirectorySource
-from meshinfer.models.sources.gguf import GgufSource
-from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
-from meshinfer.models.store import ModelStore
+from meshinfer.models.sources import ChangingSource, SharingSource, Source, choice
+from meshinfer.models.sources.directory import BaseModel, file_names, no_base
+from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.wire.messages import ModelInfo
+
+is_path = choice.is_path
 
 
 def pull(
@@ -41,11 +50,14 @@ def pull(
     local: bool = True,
     describe: Describe = describe,
     trust_code: bool = False,
+    base: str = "",
+    look_again: bool = True,
+    tell: Callable[[str], None] = lambda _: None,
 ) -> ModelInfo:
     """Store the model `what`, complete and verified.
 
     Args:
-        what: an alias, `owner/name`, or a path (beginning with `/`, `./`, `../`, `~`, or ending in .gguf).
+        what: an alias, `owner/name`, a name in another program's store, or a path (beginning with `/`, `./`, `../`, `~`, or ending in .gguf).
         store: where the model is stored.
         progress: called with the progress.
         as_id: the id that the model gets here, instead of the one that follows from `what`.
@@ -55,6 +67,9 @@ def pull(
         describe: creates the model card.
         trust_code: whether code that comes with the model may run on this node. Only its operator may decide that, so
             callers never take this from a request.
+        base: for an adapter, its base model, instead of the one that its config names.
+        look_again: if False, a version that is stored or in the hub's cache is taken without asking for a newer one.
+        tell: called with each sentence that the user should read.
 
     Raises:
         BadInput, UnknownModel: there is no such model, or it cannot run here.
@@ -64,88 +79,169 @@ def pull(
         Stopped: `should_stop` returned True.
     """
     watch = ProgressObserver(progress, should_stop)
-    if trust_code and as_id is None and not is_path(what) and (held := store.info(resolve(what, store))):
-        store.trust_code(held.card.model_id)  # also for a model from another node, for which no source is known
+    model_id, origin = choice.locate(what, store, as_id, local=local)
+    if not look_again and (held := store.info(model_id)):
         return held
-    source = source_for(what, store, as_id, wheel, local)
-    with store.making(source.model_id, watch) as made:
-        staging = replace(made, trusts_code=trust_code)
-        if held := store.manifest(source.model_id):
-            _require_same(source, held)
-            store.verify(source.model_id, deep=True, watch=watch)
-            if trust_code:
-                store.trust_code(source.model_id)
-            return held.info
-        watch = ProgressObserver(noted(source.model_id, staging.root, progress), should_stop)
-        try:
-            promised = source.fill(staging, watch)
-            info = store.publish(staging, promised, describe, watch)
-        except (BadInput, CorruptModel):
-            if isinstance(source, DirectorySource | GgufSource):
-                staging.discard()  # cheap to link or convert again, and otherwise it would use disk space unnoticed
-            raise
-        finally:
-            if not any((*sizes_below(staging.files), *sizes_below(staging.scratch))):
-                staging.discard()  # nothing has arrived, so there is nothing to continue or to list
-        if isinstance(source, SharingSource):
-            source.share(store.path(source.model_id))
-            remember_rate(store.root, source.transfer)
-        return info
+    return _Pull(store, watch, describe, trust_code, look_again, tell).run(model_id, origin, wheel, base)
 
 
 def source_for(
     what: str, store: ModelStore, as_id: str | None = None, wheel: Path | None = None, local: bool = True
 ) -> Source:
     """The source for `what`. See `pull`."""
-    chosen_id = parse_model_id(as_id) if as_id else None
-    if is_path(what):
-        if not local:
-            raise BadInput(f"{what[:120]!r} is a path", expected="a name; files of this node are pulled on this node")
-        path = Path(what).expanduser().resolve()
-        is_gguf = path.suffix.casefold() == ".gguf"
-        model_id = chosen_id or _id_from(name_of_whole(path) if is_gguf else path.name)
-        return GgufSource(model_id, path) if is_gguf else DirectorySource(model_id, path)
-    try:
-        model_id = resolve(what, store)
-    except UnknownModel as error:
-        if local and Path(what).is_dir():
-            raise UnknownModel(error.what, do=f"for the directory here: `meshinfer models pull ./{what}`") from None
-        raise
-    if model_id == SMOLLM2_ID:
-        return WheelSource(chosen_id or model_id, SMOLLM2, wheel)
-    if wheel is not None:
-        raise BadInput(f"a wheel for {model_id}", expected=f"one only for {SMOLLM2_ID}")
-    if "/" not in model_id:
-        raise BadInput(
-            f"{model_id} is a local name, for which no source is known",
-            expected="`owner/name` of the hub, an alias, or a path",
-        )
-    from meshinfer.models.sources.hub import HubSource  # noqa: PLC0415 - its library takes 0.6 s to import
-
-    return HubSource(chosen_id or model_id, model_id)
+    return choice.source_at(*choice.locate(what, store, as_id, local=local), wheel)
 
 
-def is_path(what: str) -> bool:
-    """Whether `what` has the form of a path. `owner/name` does not, even if such a directory exists."""
-    if "://" in what or what.casefold().startswith(HUB_PREFIXES):
-        return False
-    return what.startswith(("/", "./", "../", "~")) or what in {".", ".."} or what.casefold().endswith((".gguf", "/"))
+@dataclass(frozen=True, slots=True)
+class _Pull:
+    """The pull of a model, and that of its base model if it is an adapter."""
 
+    store: ModelStore
+    watch: ProgressObserver
+    describe: Describe
+    trust_code: bool
+    look_again: bool
+    tell: Callable[[str], None]
+    bases: dict[str, BaseModel] = field(default_factory=dict[str, BaseModel])
 
-def _id_from(name: str) -> ModelId:
-    try:
-        return parse_model_id(name)
-    except BadInput as error:
-        raise BadInput(f"{name!r} cannot be the model's id here", do="name it: `--as owner/name`") from error
+    def run(
+        self, model_id: ModelId, origin: str, wheel: Path | None = None, base: str = "", *, is_base: bool = False
+    ) -> ModelInfo:
+        store = self.store
 
+        def find_base(named: str, directory: Path | None) -> BaseModel:
+            return self._base(base or named, Path() if base else directory, model_id)
 
-def _require_same(source: Source, held: Manifest) -> None:
-    """Refuse a pull from a path if the id already belongs to a model from elsewhere."""
-    if isinstance(source, DirectorySource | GgufSource):
-        path = source.directory if isinstance(source, DirectorySource) else source.file
-        if held.source.partition(" of ")[0].partition(" ")[2] != str(path):
-            raise BadInput(
-                f"{source.model_id} is here already, from {held.source}",
-                expected="another id for another model",
-                do=f"pull it `--as owner/name`, or `meshinfer models rm {source.model_id}` first",
+        with store.making(model_id, self.watch) as made:
+            held = store.manifest(model_id)
+            if held:
+                _require_same(origin, held)
+            base = _absolute(base) or (held.provenance.base if held else "")
+            intact = store.intact_files(model_id, self.watch) if held else {}
+            is_intact = held is not None and len(intact) == len(held.info.files)
+            if held and (not origin or (origin.startswith("/") and _is_gone(Path(origin)))):
+                why = f"its source {origin} is not there" if origin else "it was copied from another node"
+                return self._keep(held, why, is_intact=is_intact)
+            source = choice.source_at(
+                model_id, origin, wheel, no_base if is_base else find_base, prefers_cache=not self.look_again
             )
+            try:
+                state = source.look(self.watch, held) if isinstance(source, ChangingSource) else ""
+            except (MeshinferError, PermissionError) as error:
+                is_unreachable = isinstance(error, PeerLost | UnknownModel | PermissionError) or "/" not in origin[:1]
+                if held and is_unreachable and not isinstance(error, Stopped):
+                    why = error.what if isinstance(error, MeshinferError) else f"{error.filename} cannot be read"
+                    return self._keep(held, why, is_intact=is_intact)
+                if isinstance(error, PermissionError):
+                    raise BadInput(f"{error.filename} cannot be read", do="check its permissions") from error
+                raise
+            provenance = Provenance("" if origin == SMOLLM2_ID else origin, state, base)
+            if held and is_intact and state == held.provenance.state:
+                if self.trust_code:
+                    store.trust_code(model_id)
+                return store.confirm(model_id, provenance)
+            staging = replace(
+                made, trusts_code=self.trust_code, provenance=provenance, replaces=held is not None, reusable=intact
+            )
+            info = self._store(source, staging)
+        if base and not self.bases:
+            self.tell(f"{model_id} is not an adapter alone, so --base has no effect.")
+        if held and held.info.files != info.files:
+            self.tell(f"The source of {model_id} has changed; the new version replaces the stored one.")
+        elif held and not is_intact:
+            self.tell(f"{model_id} was damaged and is repaired.")
+        return info
+
+    def _keep(self, held: Manifest, why: str, *, is_intact: bool) -> ModelInfo:
+        """Keep a stored model that cannot be compared with its source."""
+        model_id = held.info.card.model_id
+        if not is_intact:
+            raise CorruptModel(
+                f"{model_id} is damaged and cannot be repaired: {why}",
+                do=f"pull it again when its source is there, or `meshinfer models rm {model_id}` and pull it anew",
+            )
+        if self.trust_code:
+            self.store.trust_code(model_id)
+        if model_id != SMOLLM2_ID:  # it has one version
+            self.tell(f"{model_id} stays as it is stored, without a check for a newer version: {why}.")
+        return held.info
+
+    def _store(self, source: Source, staging: PartialModel) -> ModelInfo:
+        watch = replace(self.watch, progress=noted(source.model_id, staging.root, self.watch.progress))
+        try:
+            promised = source.fill(staging, watch)
+            info = self.store.publish(staging, promised, self.describe, watch)
+        except (BadInput, CorruptModel):
+            if staging.provenance.origin.startswith("/") or self.bases:
+                staging.discard()  # cheap to take again, and otherwise it would use disk space unnoticed
+            raise
+        finally:
+            if not any((*sizes_below(staging.files), *sizes_below(staging.scratch))):
+                staging.discard()  # nothing has arrived, so there is nothing to continue or to list
+        if isinstance(source, SharingSource):
+            source.share(self.store.path(source.model_id))
+            remember_rate(self.store.root, source.transfer)
+        for note in staging.notes:
+            self.tell(note)
+        return info
+
+    def _base(self, name: str, directory: Path | None, adapter_id: ModelId) -> BaseModel:
+        """The base model of an adapter. One that is not a directory is pulled first, as a model of its own.
+
+        Only an adapter in a `directory` may name a path: one from the hub must not read this machine's files.
+        """
+        if name in self.bases:
+            return self.bases[name]
+        # A relative path starts where the training ran, which is usually above the adapter.
+        starts = (*directory.absolute().parents, Path.cwd(), directory) if directory and name else ()
+        paths = (start / Path(name).expanduser() for start in starts)
+        path = next((each for each in paths if each.is_file() or (each / "config.json").is_file()), None)
+        try:
+            if path is None and (not name or is_path(name)):
+                raise UnknownModel(f"{name[:200]!r} is not on this machine" if name else "its config names none")  # noqa: TRY301
+            if path and path.is_dir() and not has_adapter(file_names(path)):
+                found = BaseModel(str(path), path)
+            else:
+                model_id, origin = choice.locate(str(path or name), self.store, None, local=path is not None)
+                if model_id == adapter_id:
+                    raise UnknownModel(f"the adapter would replace {model_id}; choose another id with --as")  # noqa: TRY301
+                info = self.run(model_id, origin, is_base=True)
+                found = BaseModel(model_id, self.store.path(model_id), files_digest(info.files))
+        except UnknownModel as error:
+            raise UnknownModel(
+                f"the base model of this adapter was not found: {error.what}", do="name it: `--base MODEL`"
+            ) from error
+        self.bases[name] = found
+        return found
+
+
+def _absolute(name: str) -> str:
+    """A path in the form that a later pull in another directory understands; a name as it is."""
+    return str(Path(name).expanduser().resolve()) if is_path(name) else name
+
+
+def _is_gone(path: Path) -> bool:
+    """Whether a source was deleted, or its disk is not connected."""
+    try:
+        return not any(path.iterdir()) if path.is_dir() else not os.access(path, os.R_OK)
+    except OSError:
+        return True
+
+
+def _require_same(origin: str, held: Manifest) -> None:
+    """Refuse a pull if the id already belongs to a model from elsewhere."""
+    known, model_id = held.origin, held.info.card.model_id
+    if origin == known or (origin == SMOLLM2_ID and not known):
+        return
+    if not (origin.startswith("/") and known.startswith("/") and _place(origin) == _place(known)):
+        raise BadInput(
+            f"{model_id} is here already, from {known or held.source}",
+            expected="another id for another model",
+            do=f"pull it `--as owner/name`, or `meshinfer models rm {model_id}` first",
+        )
+
+
+def _place(origin: str) -> Path:
+    """A path without links. All revisions of a repository in the hub's cache are one place."""
+    path = Path(origin).resolve()
+    return path.parent if path.parent.name == "snapshots" else path

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId
+from meshinfer.models.disk import paths_like
 from meshinfer.models.progress import Progress
 from meshinfer.models.transfer_meter import TransferMeter
 from meshinfer.topology.card import TransferReport
@@ -46,7 +47,7 @@ def noted(model_id: ModelId, root: Path, progress: Callable[[Progress], None]) -
 def running_pulls(store: Path) -> tuple[TransferReport, ...]:
     """The pulls that any process runs into the model store at `store`."""
     found: list[TransferReport] = []
-    for path in sorted((store / ".partial").glob(f"*/{_FILE}")):
+    for path in paths_like(store / ".partial", f"*/{_FILE}"):
         with suppress(OSError, ProtocolError):
             if time.time() - path.stat().st_mtime < FRESH_SECONDS:
                 found.append(decode(TransferReport, path.read_bytes()))

@@ -7,6 +7,7 @@ The process writes its progress to standard output, a JSON object per line, and 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -23,23 +24,28 @@ from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.progress import Progress, ProgressObserver
 
+log = logging.getLogger(__name__)
+
 LINE_SECONDS = 0.5
 """Interval of the lines about one step."""
 STOP_SECONDS = 5.0
 """Time for the process to stop by itself. After a kill the next pull continues too, but its helpers run to their end."""
 NICE = 10
 """Answers come before the hashing of files."""
+_AS_IT_IS = "--as-it-is"
 _MAX_ERROR_CHARACTERS = 4096
 _SECRETS = ("MESHINFER_JOIN_CODE", "MESHINFER_API_KEY")
 
 
-async def pull_in_process(what: str, root: Path, progress: Callable[[Progress], None]) -> ModelId:
+async def pull_in_process(
+    what: str, root: Path, progress: Callable[[Progress], None], *, look_again: bool = True
+) -> ModelId:
     """Pull `what`, a name and not a path, into the model store at `root`. Cancelling stops the process.
 
     Raises:
         MeshinferError: as `pull.pull`.
     """
-    return await _run([str(root), what], progress)
+    return await _run([str(root), what, *([] if look_again else [_AS_IT_IS])], progress)
 
 
 async def stage_in_process(
@@ -67,6 +73,9 @@ async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> Mo
             async for last in _lines(process):
                 if "what" in last:
                     progress(Progress(last["what"], last["done_bytes"], last["total_bytes"]))
+                elif "note" in last:
+                    log.warning("%s", last["note"])
+                    progress(Progress(last["note"], 0, 0))
     finally:
         with trio.CancelScope(shield=True):
             await _stop(process)
@@ -113,7 +122,10 @@ def _error(told: dict[str, str]) -> MeshinferError:
 
 
 def main(root: Path, what: str, *stage: str) -> None:
-    """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`)."""
+    """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
+
+    Or `--as-it-is`, for a pull without `look_again`.
+    """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
     with suppress(OSError):
@@ -136,14 +148,22 @@ def main(root: Path, what: str, *stage: str) -> None:
 def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver) -> ModelId:
     from meshinfer.models.store import ModelStore  # noqa: PLC0415 - only this process needs these libraries
 
-    if stage:
+    if "--stage" in stage:
         from meshinfer.models.sources.hub_staging import stage as fetch  # noqa: PLC0415
 
         fetch(ModelId(what), ModelStore(root), [*stage][1:], watch)
         return ModelId(what)
     from meshinfer.models.pull import pull  # noqa: PLC0415
 
-    found = pull(what, ModelStore(root), watch.progress, should_stop=watch.should_stop, local=False)
+    found = pull(
+        what,
+        ModelStore(root),
+        watch.progress,
+        should_stop=watch.should_stop,
+        local=False,
+        look_again=_AS_IT_IS not in stage,
+        tell=lambda note: _say({"note": note}),
+    )
     return found.card.model_id
 
 

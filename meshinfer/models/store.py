@@ -5,7 +5,7 @@
     HOME/models/.locks/owner--name.lock   locked by the process that creates or removes the model
 
 A model is created in `.partial`, verified, written to disk durably and then renamed to its place. So it is complete or
-absent, and the next pull continues one that was killed. If the source has changed (another revision is another source),
+absent, and the next pull continues one that was killed. A new version replaces the old one only then. If the source has changed (another revision is another source),
 the pull starts from the beginning, so that two versions are never mixed.
 
 Files can still be damaged later. `verify` compares their sizes, which is cheap and is done before each load; with `deep`
@@ -14,27 +14,30 @@ it compares their digests too. `verify_pieces` compares the checksums of the lay
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from filelock import FileLock, Timeout
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
-from meshinfer.base.files import sizes_below, status_of, write_atomically
-from meshinfer.base.ids import ModelId
+from meshinfer.base.files import link, sizes_below, status_of, write_atomically
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import own_code
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.disk import directory_name, disk_errors, publish_directory
+from meshinfer.models.disk import directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
-from meshinfer.models.filenames import MANIFEST, stored_name
-from meshinfer.models.manifest import FORMAT, Manifest, check_info, decode_manifest, encode_manifest
+from meshinfer.models.filenames import MANIFEST, TOKENIZER, stored_name
+from meshinfer.models.manifest import FORMAT, Manifest, Provenance, check_info, decode_manifest, encode_manifest
+from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.parts import PartStore, PieceVerifier
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
@@ -47,7 +50,13 @@ PULL_WAIT_SECONDS = 3600.0
 """How long a pull waits for another pull of the same model. Afterwards the model usually exists."""
 REMOVE_WAIT_SECONDS = 10.0
 _LOCK_LOOK_SECONDS = 0.5
+_LONG_AGO = 946_684_800
+"""The year 2000. FAT has no times before 1980."""
+_NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 _HUB = "hub"
+_STATE = "state"
+_REPLACED = "replaced"
+"""In the directory of an unfinished model: the old version, for the moment in which the new one takes its place."""
 _NOTE = "source"
 """A file in the directory of an unfinished model. It contains the model id, a line feed and the source."""
 
@@ -60,6 +69,13 @@ class PartialModel:
     root: Path
     trusts_code: bool = False
     """Whether the operator of this node said, for this pull, that code that comes with the model may run here."""
+    provenance: Provenance = field(default_factory=Provenance)
+    replaces: bool = False
+    """Whether the model takes the place of a stored version."""
+    reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
+    """The intact files of that version by name, with their SHA-256."""
+    notes: list[str] = field(default_factory=list[str], compare=False)
+    """What the user should know about the model, in sentences. Sources add them."""
 
     @property
     def files(self) -> Path:
@@ -84,16 +100,32 @@ class PartialModel:
 
     def begin(self, source: str, hub: str = "") -> None:
         """Continue an earlier attempt from the same source, or start with empty directories."""
-        if _read_note(self.root) != (self.model_id, source):
+        state = self.root / _STATE
+        has_changed = state.exists() and state.read_text(encoding="utf-8") != self.provenance.state
+        if _read_note(self.root) != (self.model_id, source) or has_changed:
             self.discard()
             self.root.mkdir(parents=True)
             (self.root / _NOTE).write_text(f"{self.model_id}\n{source}", encoding="utf-8")
+            if self.provenance.state:
+                state.write_text(self.provenance.state, encoding="utf-8")
         (self.root / _HUB).unlink(missing_ok=True)
         if hub:
             (self.root / _HUB).write_text(hub, encoding="utf-8")
         self.files.mkdir(exist_ok=True)
         self.scratch.mkdir(exist_ok=True)
         (self.files / own_code.DECISION).unlink(missing_ok=True)  # of an earlier attempt
+
+    def reuse(self, name: str, sha256: str) -> bool:
+        """Take a file from the stored version if it has this digest there. Returns whether it has."""
+        stored, known = self.reusable.get(name, (None, ""))
+        if stored is None or known != sha256:
+            return False
+        target = self.files / name
+        target.parent.mkdir(exist_ok=True)
+        target.unlink(missing_ok=True)
+        if not link(stored, target):
+            Path(shutil.copyfile(stored, self.scratch / "reused")).rename(target)
+        return True
 
     def record_trust(self) -> None:
         """Let the engine run the code that has arrived, if this pull trusts it."""
@@ -111,8 +143,10 @@ class ModelStore:
     Methods block on disk I/O, so an event loop must call them in a thread.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, home: Path | None = None) -> None:
+        """With the `home` that `root` belongs to, nothing is written while its disk is missing."""
         self.root = root
+        self.directory = ModelsDirectory(root, home)
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
         self._verifier = PieceVerifier()
@@ -121,23 +155,29 @@ class ModelStore:
 
     def held(self) -> tuple[HeldModel, ...]:
         """All complete models, sorted by id. A model with a damaged manifest is left out; `verify` reports the damage."""
-        found: list[HeldModel] = []
-        for path in sorted(self.root.glob(f"*/{MANIFEST}")):
+        self.directory.report_change()
+        return tuple(
+            HeldModel(each.info.card.model_id, each.info.card.digest, each.size_bytes) for each in self.manifests()
+        )
+
+    def manifests(self) -> list[Manifest]:
+        """The manifests of the models that `held` lists."""
+        found: list[Manifest] = []
+        for path in paths_like(self.root, f"*/{MANIFEST}"):
             try:
                 manifest = self._read(path)
             except (CorruptModel, OSError):
                 continue  # damaged, or removed in the meantime
-            card = manifest.info.card
-            if directory_name(card.model_id) == path.parent.name:
-                found.append(HeldModel(card.model_id, card.digest, manifest.size_bytes))
-        return tuple(sorted(found, key=lambda model: model.model_id))
+            if directory_name(manifest.info.card.model_id) == path.parent.name:
+                found.append(manifest)
+        return sorted(found, key=lambda manifest: manifest.info.card.model_id)
 
     def unfinished(self) -> dict[ModelId, int]:
         """Models that are not complete here, with their bytes on disk: interrupted and running pulls, and models of which
         this node runs some layers.
         """
         found = {part.info.card.model_id: part.size_bytes for part in PartStore(self.root).all()}
-        for root in sorted((self.root / ".partial").glob("*")):
+        for root in paths_like(self.root / ".partial", "*"):
             name, _ = _read_note(root)
             if name and directory_name(ModelId(name)) == root.name:
                 found[ModelId(name)] = sum(sizes_below(root))
@@ -152,8 +192,10 @@ class ModelStore:
         path = self._place(model_id) / MANIFEST
         try:
             manifest = self._read(path)
-        except FileNotFoundError:
-            return None
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) or self.directory.is_missing():
+                return None
+            raise
         # A file system that ignores case finds `owner--name` for `Owner/Name`.
         return manifest if manifest.info.card.model_id == model_id else None
 
@@ -193,8 +235,29 @@ class ModelStore:
                 raise _damaged(model_id, f"{path} is missing", f"{file.size_bytes} bytes") from None
             if not stat.S_ISREG(status.st_mode) or status.st_size != file.size_bytes:
                 raise _damaged(model_id, f"{path} has {status.st_size} bytes", f"{file.size_bytes}")
+            if not os.access(path, os.R_OK):
+                raise _damaged(model_id, f"{path} cannot be read", "a readable file")
             if deep and (found := sha256_of(path, watch or ProgressObserver())) != file.sha256:
                 raise _damaged(model_id, f"{path} has sha256 {found}", file.sha256)
+
+    def intact_files(self, model_id: ModelId, watch: ProgressObserver) -> dict[str, tuple[Path, str]]:
+        """The files that match the manifest, by name, with their SHA-256. Reads only those that changed after it did.
+
+        Raises:
+            UnknownModel: the model is not stored here.
+        """
+        directory, intact = self._place(model_id), dict[str, tuple[Path, str]]()
+        files, verified_ns = self._require(model_id).info.files, (directory / MANIFEST).stat().st_mtime_ns
+        for file in files:
+            path = directory / file.name
+            with suppress(OSError):
+                status = path.stat()
+                # A new hard link changes ctime, too.
+                changed_ns = max(status.st_mtime_ns, status.st_ctime_ns if status.st_nlink == 1 else 0)
+                is_whole = status.st_size == file.size_bytes and os.access(path, os.R_OK)
+                if is_whole and (changed_ns < verified_ns or sha256_of(path, watch) == file.sha256):
+                    intact[file.name] = path, file.sha256
+        return intact
 
     def verify_pieces(
         self, model_id: ModelId, choose: Callable[[PieceIndex], Sequence[Piece]], watch: ProgressObserver
@@ -210,6 +273,8 @@ class ModelStore:
         if whole is None:
             return
         for piece in self._verifier.damaged(whole, choose(whole.index), watch):
+            with suppress(OSError):
+                os.utime(whole.files / MANIFEST, (_LONG_AGO, _LONG_AGO))  # so that the next pull reads all files
             raise _damaged(
                 model_id, f"{whole.path(piece)} is damaged after byte {piece.offset}", "the file that was pulled"
             )
@@ -267,7 +332,13 @@ class ModelStore:
             NoRoom: the disk is full. The files so far are kept for the next attempt.
         """
         with disk_errors(self.root), self._lock(model_id, watch, wait_seconds):
-            yield self.partial(model_id)
+            staging = self.partial(model_id)
+            if (staging.root / _REPLACED).exists():  # a pull was killed between two renames, or just after them
+                if self._place(model_id).exists():
+                    staging.discard()
+                else:
+                    (staging.root / _REPLACED).rename(self._place(model_id))
+            yield staging
 
     def publish(
         self,
@@ -277,18 +348,20 @@ class ModelStore:
         watch: ProgressObserver,
         *,
         as_listed: bool = False,
+        copy_of: ModelInfo | None = None,
     ) -> ModelInfo:
         """Verify a finished model, describe it and move it to its place.
 
         `promised` maps file names to the SHA-256 that the source announced, if it did. `as_listed` keeps leftover weights
         too: a peer's digest includes every file that its manifest lists. Code from a peer is stored, but not trusted.
+        `copy_of` is that peer's description, from which the copy takes the time and the repository of its pull.
 
         Raises:
             CorruptModel: a file is damaged. It is deleted, so that the next pull fetches it again.
             BadInput: the model cannot run here.
         """
         model_id, destination = staging.model_id, self._place(staging.model_id)
-        if destination.exists():
+        if destination.exists() and not staging.replaces:
             raise Refused(
                 f"{destination} is in the way of {model_id}",
                 expected="no such directory",
@@ -311,15 +384,33 @@ class ModelStore:
         _delete_others(staging.files, {file.name for file in files})
         staging.record_trust()
         check_model(staging.files, trusts_code=staging.trusts_code or as_listed)
-        info = ModelInfo(describe(staging.files, model_id, watch), tuple(files))
+        repository = staging.source.removeprefix("hub ") if staging.source.startswith("hub ") else ""
+        pulled = (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self._now_ms(model_id), repository[:200])
+        info = ModelInfo(describe(staging.files, model_id, watch), tuple(files), *pulled)
         check_info(info, model_id)
-        manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info, staging.hub)
+        manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
         write_index(staging.files, info.files, watch)
+        with suppress(OSError):
+            os.utime(staging.files / TOKENIZER)  # agents load the text files again when this time changes
         (staging.files / MANIFEST).write_bytes(encode_manifest(manifest))
         watch(f"storing {model_id}", manifest.size_bytes, manifest.size_bytes)
-        publish_directory(staging.files, destination)
+        publish_directory(staging.files, destination, staging.root / _REPLACED if staging.replaces else None)
         staging.discard()
         return info
+
+    def confirm(self, model_id: ModelId, provenance: Provenance) -> ModelInfo:
+        """Record that a stored model is intact and the same as its source. The caller holds the lock of `making`."""
+        manifest = self._require(model_id)
+        info = replace(manifest.info, pulled_at_ms=self._now_ms(model_id))
+        write_atomically(
+            self._place(model_id) / MANIFEST, encode_manifest(replace(manifest, info=info, provenance=provenance))
+        )
+        return info
+
+    def _now_ms(self, model_id: ModelId) -> int:
+        """The time of a pull. It is later than that of the stored version, even if the clock was set back."""
+        held = self.info(model_id)
+        return max(time.time_ns() // 1_000_000, held.pulled_at_ms + 1 if held else 0)
 
     def trust_code(self, model_id: ModelId) -> None:
         """Let the code that came with a stored model run on this node. Does nothing if it needs none.
@@ -385,6 +476,7 @@ class ModelStore:
         """
         place, partial = self._place(model_id), self.root / ".partial" / directory_name(model_id)
         parts = PartStore(self.root)
+        self.directory.require()
         if not place.exists() and not partial.exists() and parts.find(model_id) is None:
             raise self._unknown(model_id)
         with disk_errors(self.root), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
@@ -436,8 +528,8 @@ class ModelStore:
 
     @contextmanager
     def _lock(self, model_id: ModelId, watch: ProgressObserver, wait_seconds: float) -> Generator[None]:
+        self.directory.create()
         path = self.root / ".locks" / f"{directory_name(model_id)}.lock"
-        path.parent.mkdir(parents=True, exist_ok=True)
         # thread_local=False: an async caller may acquire and release the lock in different worker threads.
         lock = FileLock(path, thread_local=False)
         deadline = time.monotonic() + wait_seconds
@@ -452,6 +544,12 @@ class ModelStore:
                         f"another process has been changing {model_id} for {wait_seconds:.0f} s",
                         do="wait for it, or end it, and try again",
                     ) from None
+            except (OSError, NotImplementedError) as error:
+                name = f"meshinfer-{os.getuid()}-{digest_hex(os.fsencode(path.resolve()))}.lock"
+                local = Path(tempfile.gettempdir(), name)
+                if getattr(error, "errno", errno.ENOSYS) not in _NO_LOCKS or lock.lock_file == str(local):
+                    raise
+                lock = FileLock(local, thread_local=False)  # a network disk without locks: exclude this machine's pulls
         try:
             yield
         finally:
@@ -465,7 +563,7 @@ def _delete_others(directory: Path, names: Collection[str]) -> None:
             if not any(path.iterdir()):
                 path.rmdir()
         elif path.relative_to(directory).as_posix() not in names:
-            path.unlink()
+            path.unlink(missing_ok=True)  # macOS deletes `._NAME` together with NAME
 
 
 def _read_note(root: Path) -> tuple[str, str]:
@@ -479,5 +577,8 @@ def _read_note(root: Path) -> tuple[str, str]:
 
 def _damaged(model_id: ModelId, what: str, expected: str) -> CorruptModel:
     return CorruptModel(
-        what, expected=expected, do=f"`meshinfer models rm {model_id} && meshinfer models pull {model_id}`"
+        what,
+        expected=expected,
+        do=f"`meshinfer models pull {model_id}` repairs it from its source; to copy it from another node instead, "
+        f"`meshinfer models rm {model_id} && meshinfer models pull {model_id}`",
     )

@@ -1,11 +1,11 @@
 """A cache of tokenizers, for models that are not stored on this node.
 
 Any node can be the origin of any request. For that it needs the model's text files (a few megabytes), but not its
-weights. They are fetched from a peer once per model and digest:
+weights. They are fetched from a peer once per version:
 
     HOME/text/owner--name@<16 hex digits>/
 
-A directory is written elsewhere, verified and then renamed to its place. When a model's digest changes, the new files
+A directory is written elsewhere, verified and then renamed to its place. When a model changes, the new files
 get their own directory, and the old one is deleted.
 """
 
@@ -17,9 +17,8 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import directory_name, disk_errors, publish_directory, require_free
-from meshinfer.models.manifest import check_info, text_files
+from meshinfer.models.manifest import check_info, files_digest, text_files
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.peer import ReadChunk, fetch_files
 from meshinfer.wire.messages import ModelFile, ModelInfo
@@ -44,7 +43,7 @@ class TextCache:
         """
         model_id = info.card.model_id
         check_info(info, model_id)
-        place = self._place(model_id, info.card.digest)
+        place = self.root / f"{directory_name(model_id)}@{files_digest(info.files)}"
         files = text_files(info)
         if _is_whole(place, files):
             return place
@@ -68,10 +67,6 @@ class TextCache:
         for other in self.root.glob(f"{place.name.partition('@')[0]}@*"):
             if other != place:
                 shutil.rmtree(other, ignore_errors=True)
-
-    def _place(self, model_id: ModelId, digest: str) -> Path:
-        # The digest comes from a peer and may be any text. Its hash is always a valid file name.
-        return self.root / f"{directory_name(model_id)}@{digest_hex(digest.encode(), length_bytes=8)}"
 
 
 def _is_whole(place: Path, files: tuple[ModelFile, ...]) -> bool:

@@ -1,12 +1,13 @@
 """One agent per home directory: two agents with the same identity would make each other unreachable.
 
-Three files in the home:
+Four files in the home:
 
     agent.lock   locked by the operating system while the agent lives, however it ends
     agent.pid    the agent's process id, for messages
     agent.api    the URL of its API, for commands about this home
+    agent.models the directory of its models, which `up --models-dir` may have chosen
 
-Only the lock proves that an agent runs: a killed agent leaves the other two files behind.
+Only the lock proves that an agent runs: a killed agent leaves the other files behind.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 0.3
 """How long a starting agent waits for the lock: `agent_runs`, called by commands, holds it briefly."""
 
-_LOCK, _PID, _API = "agent.lock", "agent.pid", "agent.api"
+_LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
 
 
 @contextmanager
-def one_agent(home: Path) -> Generator[None]:
-    """Lock `home` for this process.
+def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
+    """Lock `home` for this process, which stores its models in `models`.
 
     Raises:
         BadInput: another running agent has locked it, or it is not writable.
@@ -49,11 +50,14 @@ def one_agent(home: Path) -> Generator[None]:
     except OSError as error:
         raise _unusable(home, error) from error
     try:
-        (home / _API).unlink(missing_ok=True)  # may be left over from a killed agent
+        for note in (_API, _MODELS):
+            (home / note).unlink(missing_ok=True)  # may be left over from a killed agent
+        if models is not None:
+            _note(home / _MODELS, str(models.absolute()))
         _note(home / _PID, str(os.getpid()))
         yield
     finally:
-        for note in (_PID, _API):
+        for note in (_PID, _API, _MODELS):
             (home / note).unlink(missing_ok=True)
         lock.release()
 
@@ -109,10 +113,19 @@ def api_of(home: Path) -> str | None:
     return noted if noted and agent_runs(home) else None
 
 
+def models_of(home: Path) -> Path | None:
+    """The models' directory of the agent in `home`; None if no agent runs, or if it has named none."""
+    try:
+        noted = (home / _MODELS).read_text(errors="surrogateescape").removesuffix("\n")
+    except OSError:
+        return None
+    return Path(noted) if noted and agent_runs(home) else None
+
+
 def _note(path: Path, text: str) -> None:
     """Write a note, or warn: the agent can run without it, for example when the disk is full."""
     try:
-        path.write_text(f"{text}\n")
+        path.write_text(f"{text}\n", errors="surrogateescape")
     except OSError as error:
         with suppress(OSError):  # the file system may have become read-only
             path.unlink(missing_ok=True)  # a truncated URL or process id would mislead

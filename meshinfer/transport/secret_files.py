@@ -2,17 +2,21 @@
 
 A secret is written to a temporary file that is created with mode 0600, then moved into place atomically
 (`base.files`), so another user can never open it and no reader sees half of it. Reading refuses a file that
-others can read: its secret may be known, and a person has to decide what to do.
+others can read: its secret may be known, and a person has to decide what to do. On a disk without modes, such as
+exFAT, every file looks like that, so there it only warns.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import stat
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.files import write_atomically
+from meshinfer.base.files import has_modes, write_atomically
+
+log = logging.getLogger(__name__)
 
 MAX_SECRET_BYTES = 4096
 """Keys and join codes take less than 100 bytes, so a larger file is not a secret of meshinfer."""
@@ -27,7 +31,14 @@ def read_secret(path: Path) -> bytes | None:
     try:
         with path.open("rb") as file:
             status = os.fstat(file.fileno())
-            if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            is_public = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+            if is_public and not has_modes(path.parent):
+                log.warning(
+                    "%s is on a file system without permissions, such as exFAT, so other users can read it; to keep only "
+                    "the models on that disk, use the default home and `meshinfer config set models_dir PATH`",
+                    path,
+                )
+            elif is_public:
                 raise BadInput(
                     f"{path} can be read by others (mode {stat.S_IMODE(status.st_mode):04o})",
                     expected="mode 0600",

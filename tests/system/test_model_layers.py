@@ -111,11 +111,11 @@ async def test_a_layer_damaged_on_disk_is_hidden_from_the_engine_and_fetched_aga
     assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
 
 
-def test_pulling_a_damaged_model_again_reports_it(nodes: dict[NodeId, Node], tmp_path: Path) -> None:
+def test_pulling_a_damaged_model_again_repairs_it(nodes: dict[NodeId, Node], tmp_path: Path) -> None:
     (anna,) = named(nodes, "anna")
     damage_last_layer(anna.store.path(TINY))
-    with pytest.raises(CorruptModel, match="models rm"):
-        pull(str(tmp_path / "tiny"), anna.store, lambda _: None, TINY, describe=describe_tiny)
+    pull(str(tmp_path / "tiny"), anna.store, lambda _: None, TINY, describe=describe_tiny)
+    anna.store.verify(TINY, deep=True)
 
 
 async def test_transfers_are_slower_only_beside_an_answer(

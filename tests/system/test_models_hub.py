@@ -102,12 +102,16 @@ def test_an_address_of_the_hub_can_be_pulled(store: ModelStore, hub: HubServer) 
     assert store.info(REPOSITORY) is not None
 
 
-def test_other_programs_find_the_files_in_the_hubs_cache(tmp_path: Path, store: ModelStore, hub: HubServer) -> None:
+def test_other_programs_find_the_files_in_the_hubs_cache(
+    tmp_path: Path, store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.hub.clone", lambda source, target: False)
     get(store)
     directory = Path(snapshot_download(REPOSITORY, local_files_only=True))
     assert directory == snapshot(tmp_path)
     for name in MODEL_FILES:
-        assert (directory / name).samefile(store.path(REPOSITORY) / name), "one copy on disk"
+        assert (directory / name).read_bytes() == (store.path(REPOSITORY) / name).read_bytes()
+        assert (directory / name).samefile(store.path(REPOSITORY) / name) is (name == "model.safetensors")
     store.remove(REPOSITORY)
     hub.served.clear()
     get(store)

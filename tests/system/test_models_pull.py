@@ -21,7 +21,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, catalogue, not_in_mesh, resolve
 from meshinfer.models.progress import CHUNK_BYTES, Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull, source_for
-from meshinfer.models.sources import directory as directory_source
+from meshinfer.models.sources import local_files
 from meshinfer.models.sources.directory import DirectorySource
 from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub import HubSource
@@ -169,7 +169,6 @@ def test_only_model_files_of_a_directory_are_linked(store: ModelStore, tmp_path:
         "meshinfer.json",
         "pieces",
     }
-    assert (store.path("a/b") / "model.safetensors").samefile(directory / "model.safetensors")
     assert not (store.path("a/b") / "vocab.txt").is_symlink()
 
 
@@ -178,7 +177,7 @@ def test_a_copy_to_another_disk_is_resumed_file_by_file(
 ) -> None:
     directory = write_tiny_model(tmp_path / "tiny")
     (directory / "model.safetensors").write_bytes(safetensors_bytes({"w": (1024, 1024)}))
-    monkeypatch.setattr(directory_source, "_link", lambda path, target: False)
+    monkeypatch.setattr(local_files, "clone", lambda path, target: False)
     seen: list[Progress] = []
 
     def stop_in_the_weights() -> bool:
@@ -208,8 +207,8 @@ def test_pulling_again_is_instant_and_another_path_is_refused(store: ModelStore,
     with pytest.raises(BadInput, match=r"is here already.*--as"):
         pull(str(write_tiny_model(tmp_path / "other")), store, ignore, "a/b", describe=describe_tiny)
     (store.path("a/b") / "config.json").unlink()
-    with pytest.raises(CorruptModel, match="models rm a/b"):
-        pull(str(directory), store, ignore, "a/b", describe=describe_tiny)
+    assert pull(str(directory), store, ignore, "a/b", describe=describe_tiny) == info
+    store.verify("a/b", deep=True)
 
 
 def test_an_invalid_directory_leaves_nothing_in_the_store(store: ModelStore, tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from typing import Protocol, runtime_checkable
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.download_rate import MeasuredDownload
+from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import PartialModel
 
@@ -27,6 +28,18 @@ class Source(Protocol):
     def model_id(self) -> ModelId: ...
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]: ...
+
+
+@runtime_checkable
+class ChangingSource(Source, Protocol):
+    """A source whose model can be another one at the next pull."""
+
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """A value that is the same as long as the model is. It is quick, and raises what `fill` would.
+
+        `held` is the version that is stored.
+        """
+        ...
 
 
 @runtime_checkable

@@ -1,24 +1,60 @@
-"""Pulls a model from an mlx-lm directory on this machine.
+"""Pulls a model from a directory on this machine: an mlx-lm model, a LoRA adapter, or both.
 
-Files are hard-linked if possible, so that a model of 40 GB takes a second and no additional disk space; otherwise they
-are copied. Symbolic links are followed, because the hub's cache consists of them.
+Symbolic links are followed, because the hub's cache consists of them. `local_files` decides what is copied.
 """
 
 from __future__ import annotations
 
-import os
 import shutil
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.models.disk import require_free
+from meshinfer.models.adapters import (
+    ADAPTER,
+    ADAPTER_CONFIG,
+    ADAPTER_FILES,
+    STORED_ADAPTER,
+    Adapter,
+    has_adapter,
+    is_adapter_alone,
+    read_adapter,
+    record_adapter,
+)
 from meshinfer.models.engine_jobs import complete_tokenizer
-from meshinfer.models.filenames import TOKENIZER, is_weights, stored_name
-from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
-from meshinfer.models.runnable import check_model, model_files
+from meshinfer.models.filenames import CONFIG, TEMPLATES, TOKENIZER, is_text_file, is_weights, stored_name
+from meshinfer.models.json_file import read_json
+from meshinfer.models.manifest import Manifest
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.runnable import check_model, model_files, named_files
+from meshinfer.models.sources.local_files import make_plain, state_of, take_file
 from meshinfer.models.store import PartialModel
+
+
+@dataclass(frozen=True, slots=True)
+class BaseModel:
+    """The model that an adapter is applied to."""
+
+    name: str
+    directory: Path
+    stored: str = ""
+    """If it is in this node's store, a digest of its files. These never change, so they can be linked."""
+
+    @property
+    def state(self) -> str:
+        return self.stored or state_of(_files_of(self.directory))
+
+
+FindBase = Callable[[str, Path | None], BaseModel]
+"""Gets the model that an adapter's config names. The path is the adapter's directory; None for one from the hub."""
+
+
+def no_base(name: str, directory: Path | None) -> BaseModel:
+    """The `FindBase` of a source that must not be an adapter alone."""
+    del directory
+    raise BadInput(f"this is an adapter for {name[:120]!r}", expected="a whole model")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,25 +64,54 @@ class DirectorySource:
     model_id: ModelId
     directory: Path
     """Absolute."""
+    find_base: FindBase = field(default=no_base, compare=False, repr=False)
+
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """See `ChangingSource`."""
+        del watch, held
+        base = self._base()
+        return state_of(_files_of(self.directory)) + (base.state if base else "")
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
-        """Link or copy the model's files.
+        """Take the model's files.
 
         Raises:
             BadInput: there is no such directory, or mlx-lm cannot run the model without additional code.
             CorruptModel: a file is damaged.
             NoRoom: the disk has too little space for a copy.
         """
-        if not self.directory.is_dir():
-            raise BadInput(f"{self.directory} is not a directory", expected="an mlx-lm directory")
-        check_model(self.directory, trusts_code=staging.trusts_code)  # before anything is copied
-        staging.begin(f"directory {self.directory}")
-        take_model(self.directory, staging, watch)
+        take_directory(self.directory, self._base(), f"directory {self.directory}", staging, watch)
         return {}
 
+    def _base(self) -> BaseModel | None:
+        if not self.directory.is_dir():
+            raise BadInput(f"{self.directory} is not a directory", expected="an mlx-lm directory")
+        if not is_adapter_alone(file_names(self.directory)):
+            return None
+        return self.find_base(read_adapter(self.directory, str(self.directory)).base, self.directory)
 
-def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver) -> None:
-    """Link or copy a model's files, and build its tokenizer before the weights are copied if it has only older files.
+
+def take_directory(
+    directory: Path, base: BaseModel | None, source: str, staging: PartialModel, watch: ProgressObserver
+) -> None:
+    """Begin `staging` as `source`, and take the model in `directory`, or `base` with the adapter in `directory`.
+
+    Raises as `DirectorySource.fill`. Everything is checked before anything is copied.
+    """
+    names, weights = file_names(directory), base.directory if base else directory
+    adapter = read_adapter(directory, str(directory)) if has_adapter(names) else None
+    check_model(weights, trusts_code=staging.trusts_code)
+    if adapter and ADAPTER in read_json(weights / CONFIG):
+        raise BadInput(f"{weights} has an adapter already", expected="one adapter", do="name its base model: `--base`")
+    staging.begin(source)
+    take_model(weights, staging, watch, is_immutable=bool(base and base.stored))
+    if adapter:
+        take_adapter(adapter, base, staging, watch)
+    note_unused([*names, *(f"{each.parent.name}/{each.name}" for each in directory.glob("*/adapter*"))], staging)
+
+
+def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, *, is_immutable: bool = False) -> None:
+    """Take a model's files, and build its tokenizer before the weights are copied if it has only older files.
 
     Raises:
         BadInput: its tokenizer cannot be converted.
@@ -55,53 +120,75 @@ def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver) 
     files = model_files(directory)
     if not (directory / TOKENIZER).exists():
         (staging.files / TOKENIZER).unlink(missing_ok=True)  # of an earlier attempt, since which files may have changed
-    take_files([path for path in files if not is_weights(path.name)], staging, watch)
+    _take_texts([path for path in files if not is_weights(path.name)], staging, watch)
     staging.record_trust()
     complete_tokenizer(staging.files, watch)
-    take_files([path for path in files if is_weights(path.name)], staging, watch)
+    for path in files:
+        if is_weights(path.name):
+            take_file(path, path.name, staging, watch, is_immutable=is_immutable)
 
 
 def take_files(paths: list[Path], staging: PartialModel, watch: ProgressObserver) -> None:
-    """Link or copy into `staging.files` those files that are not there yet.
+    """Take into `staging.files` those files that are not there yet, byte for byte.
 
     Raises:
         NoRoom: the disk has too little space for a copy.
     """
-    sizes = {path: path.stat().st_size for path in paths}
-    total, done = sum(sizes.values()), 0
     for path in paths:
-        target = staging.files / stored_name(path)
-        target.parent.mkdir(exist_ok=True)
-        if not (_taken(path, target) or _link(path, target)):
-            require_free(staging.root, sizes[path], f"copying {path.name}")
-            _copy(path, target, staging.scratch / path.name, watch, done, total)
-        done += sizes[path]
-        watch(f"taking {path.name}", done, total)
+        take_file(path, stored_name(path), staging, watch)
 
 
-def _taken(path: Path, target: Path) -> bool:
-    """Whether an earlier attempt linked or copied this file. Copies keep the modification time."""
-    if not target.is_file():
-        return False
-    there, here = path.stat(), target.stat()
-    return (there.st_size, there.st_mtime_ns) == (here.st_size, here.st_mtime_ns)
+def take_adapter(adapter: Adapter, base: BaseModel | None, staging: PartialModel, watch: ProgressObserver) -> None:
+    """Add an adapter to the model in `staging`, which is `base` or else the model beside the adapter.
+
+    Trainers save the tokenizer and the chat template that they used with the adapter. These replace the base model's.
+    """
+    directory = adapter.file.parent
+    if base:
+        texts = [path for path in named_files(directory) if is_text_file(stored_name(path)) and path.name != CONFIG]
+        settings = directory / "tokenizer_config.json"
+        if settings in texts and read_json(settings).get("chat_template"):
+            shutil.rmtree(staging.files / TEMPLATES, ignore_errors=True)
+            (staging.files / "chat_template.jinja").unlink(missing_ok=True)  # it would win
+        elif settings in texts and not (directory / "chat_template.jinja").exists():
+            texts.remove(settings)  # the base model's may have the only template
+        for path in texts:
+            (staging.files / stored_name(path)).unlink(missing_ok=True)
+        _take_texts(texts, staging, watch)
+    take_file(adapter.file, STORED_ADAPTER, staging, watch)
+    record_adapter(staging.files, adapter.settings)
+    staging.notes.append(
+        f"The adapter {adapter.file.name} is applied to {base.name if base else 'the weights beside it'}."
+    )
 
 
-def _link(path: Path, target: Path) -> bool:
-    target.unlink(missing_ok=True)
-    try:
-        os.link(path.resolve(), target)
-    except OSError:
-        return False  # another disk, or one without hard links; for any other problem the copy will raise an error
-    return True
+def note_unused(names: Collection[str], staging: PartialModel) -> None:
+    """Tell which of a source's files may be meant to change the model, and do not."""
+    unused = [
+        name
+        for name in sorted(names)
+        if name.endswith((".safetensors", ".gguf", "adapter_model.bin"))
+        and not is_weights(name)
+        and not name.startswith(("consolidated", "original/", "."))  # the same weights for other programs
+        and not (has_adapter(names) and ("adapter" in name))  # the adapter, and checkpoints of its training
+    ]
+    if ADAPTER_CONFIG in names and not has_adapter(names):
+        unused.append(f"{ADAPTER_CONFIG} (the adapter's tensors are missing)")
+    if unused:
+        more = f" and {len(unused) - 5} more" if len(unused) > 5 else ""
+        hint = " To apply an adapter, pull its own directory." if any("/adapter" in name for name in unused) else ""
+        staging.notes.append(f"Not used: {', '.join(unused[:5])}{more}.{hint}")
 
 
-def _copy(path: Path, target: Path, half: Path, watch: ProgressObserver, done: int, total: int) -> None:
-    half.unlink(missing_ok=True)
-    with path.open("rb") as source, half.open("wb") as copy:
-        while chunk := source.read(CHUNK_BYTES):
-            copy.write(chunk)
-            done += len(chunk)
-            watch(f"copying {path.name}", done, total)
-    shutil.copystat(path, half)
-    half.rename(target)
+def file_names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir() if path.is_file())
+
+
+def _files_of(directory: Path) -> list[Path]:
+    return [*named_files(directory), *(directory / name for name in ADAPTER_FILES if (directory / name).is_file())]
+
+
+def _take_texts(paths: list[Path], staging: PartialModel, watch: ProgressObserver) -> None:
+    take_files(paths, staging, watch)
+    for path in paths:
+        make_plain(staging.files / stored_name(path))

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +16,9 @@ from meshinfer.models.disk import require_free
 from meshinfer.models.engine_jobs import convert_gguf
 from meshinfer.models.gguf_header import read_header
 from meshinfer.models.gguf_parts import gguf_parts
+from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.local_files import state_of
 from meshinfer.models.store import PartialModel
 
 _MAGIC = b"GGUF"
@@ -31,6 +34,16 @@ class GgufSource:
     file: Path
     """Absolute."""
 
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """See `ChangingSource`."""
+        del watch, held
+        self._require_file()
+        return state_of(gguf_parts(self.file))
+
+    def _require_file(self) -> None:
+        if not self.file.is_file():
+            raise BadInput(f"there is no file {self.file}", expected="a GGUF file")
+
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Convert the file.
 
@@ -39,8 +52,7 @@ class GgufSource:
             CorruptModel: the file is not in GGUF format, or a part of it is missing.
             MeshinferError: the engine cannot convert it.
         """
-        if not self.file.is_file():
-            raise BadInput(f"there is no file {self.file}", expected="a GGUF file")
+        self._require_file()
         status = self.file.stat()
         staging.begin(f"gguf {self.file} of {status.st_size} bytes, {status.st_mtime_ns}")
         convert_into(self.file, staging, watch)
@@ -60,6 +72,11 @@ def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, 
             raise CorruptModel(f"{part} begins with {magic!r}", expected=f"{_MAGIC!r}, as every GGUF file")
     if any(staging.files.iterdir()):
         return  # an earlier attempt has already converted it
+    if read_header(parts[0]).metadata.get("general.type") == "adapter":
+        raise BadInput(
+            f"{file.name} is a LoRA adapter in GGUF format, which cannot be applied",
+            do="pull the adapter's directory as PEFT or mlx-lm saved it",
+        )
     # A file with several names may be a link into the hub's cache, which must stay as it is.
     take_source = take_source and len(parts) == 1 and file.stat().st_nlink == 1
     size = 0 if take_source else sum(read_header(part).tensor_bytes() for part in parts)
@@ -68,7 +85,8 @@ def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, 
         shutil.rmtree(left, ignore_errors=True)
     # With a new name each time, because the converter of a killed pull may still write to the old directory.
     half = Path(tempfile.mkdtemp(prefix="converted-", dir=staging.scratch))
-    half.chmod(0o755)
+    with suppress(OSError):  # a disk without modes
+        half.chmod(0o755)
     convert_gguf(file, half, watch, take_source=take_source)
     staging.files.rmdir()
     half.rename(staging.files)

@@ -3,13 +3,15 @@
 - The revision is pinned first, so that files of two revisions are never mixed.
 - Only the files that are needed are fetched: code only if the model needs it and this node's operator trusts it.
 - Whether the model can run here is checked before its weights are fetched.
-- Other programs on this machine use the hub's cache, too. Its files are linked, not downloaded again, and the files that
+- Other programs on this machine use the hub's cache, too. Its weights are linked, not downloaded again, and those that
   are downloaded here are linked into it.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
+import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -18,20 +20,40 @@ from pathlib import Path
 from huggingface_hub import constants, snapshot_download
 from huggingface_hub.errors import LocalEntryNotFoundError
 
-from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
-from meshinfer.base.ids import ModelId
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost
+from meshinfer.base.files import clone
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import engine_jobs
+from meshinfer.models.adapters import (
+    ADAPTER_CONFIG,
+    ADAPTER_FILES,
+    base_named_by,
+    has_adapter,
+    is_adapter_alone,
+    read_adapter,
+)
 from meshinfer.models.download import open_client
 from meshinfer.models.download_rate import MeasuredDownload
-from meshinfer.models.filenames import CONFIG, KINDS, TOKENIZER, WEIGHTS_INDEX, is_model_file, is_weights
+from meshinfer.models.filenames import CONFIG, KINDS, TOKENIZER, WEIGHTS_INDEX, is_model_file, is_text_file, is_weights
 from meshinfer.models.json_file import read_json
+from meshinfer.models.manifest import Manifest
+from meshinfer.models.other_stores import newest_snapshot
 from meshinfer.models.own_code import is_code, needs_code
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_config, check_model, check_names
-from meshinfer.models.sources.directory import take_model
+from meshinfer.models.sources.directory import (
+    BaseModel,
+    FindBase,
+    file_names,
+    no_base,
+    note_unused,
+    take_adapter,
+    take_directory,
+)
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
 from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
+from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.store import PartialModel
 from meshinfer.models.tensors import read_weight_map
 from meshinfer.models.weight_files import weight_files_by_name
@@ -43,9 +65,47 @@ class HubSource:
 
     model_id: ModelId
     repository: str
+    find_base: FindBase = field(default=no_base, compare=False, repr=False)
+    prefers_cache: bool = field(default=False, compare=False, repr=False)
+    """Whether a revision that is complete in the hub's cache is taken without asking the hub."""
     transfer: MeasuredDownload = field(default=MeasuredDownload(), init=False, compare=False, repr=False)
     _revision: str = field(default="", init=False, compare=False, repr=False)
+    _listed: Sequence[HubFile] = field(default=(), init=False, compare=False, repr=False)
+    _cached: Path | None = field(default=None, init=False, compare=False, repr=False)
+    """The directory in the hub's cache that is taken instead of the hub's files."""
     _files: tuple[HubFile, ...] = field(default=(), init=False, compare=False, repr=False)
+
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """See `ChangingSource`. A new revision with the same files of the model is no change."""
+        repository = HubRepository(self.repository)
+        if self.prefers_cache:
+            with suppress(MeshinferError):
+                self._cached = self._in_cache(PeerLost("not in the cache"))
+                return self._cached.name
+        watch(f"asking {endpoint()} for {self.repository}")
+        with open_client():  # reports an unusable proxy or certificate by name
+            pass
+        try:
+            self._revision, self._listed = repository.list_files(watch)
+        except PeerLost as lost:
+            if held and not _has_newer(repository.cache, held):
+                raise
+            self._cached = self._in_cache(lost)
+            return self._cached.name
+        names = [file.name for file in self._listed]
+        source = f"{self.repository}@{self._revision}"
+        is_held = held and source in (held.info.repository, held.source.removeprefix("hub "))
+        if held and is_held and self._revision != MAIN and not has_adapter(names):
+            return held.provenance.state
+        files = gguf_files(self._listed, self.repository) or [
+            file
+            for file in self._listed
+            if is_model_file(file.name) or is_code(file.name) or file.name in ADAPTER_FILES
+        ]
+        if self._revision == MAIN:  # a mirror that names no revision
+            files = repository.measure(MAIN, files, watch)
+        state = digest_hex(*(f"{file.name} {file.etag or self._revision}".encode() for file in files))
+        return state + (self._base(repository, watch).state if is_adapter_alone(names) else "")
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Fetch the model's files, from the hub's cache on this machine where possible.
@@ -55,59 +115,115 @@ class HubSource:
             BadInput: the repository is gated, or its model cannot run here. This is checked before fetching weights.
             PeerLost: the hub cannot be reached, and its cache does not contain the model.
         """
-        repository = HubRepository(self.repository)
-        watch(f"asking {endpoint()} for {self.repository}")
-        with open_client():  # reports an unusable proxy or certificate by name
-            pass
-        try:
-            revision, listed = repository.list_files(watch)
-        except PeerLost as lost:
-            return self._from_cache(staging, watch, lost)
+        if not (self._revision or self._cached):
+            self.look(watch, None)
+        if self._cached:
+            return self._from_cache(self._cached, staging, watch)
+        repository, revision, listed = HubRepository(self.repository), self._revision, self._listed
+        names = [file.name for file in listed]
+        if is_adapter_alone(names):
+            with tempfile.TemporaryDirectory(prefix="meshinfer-adapter-") as temporary:
+                adapter = self._fetch_adapter(Path(temporary), watch)
+                base = self.find_base(read_adapter(adapter, self.repository).base, None)
+                take_directory(adapter, base, f"hub {self.repository}@{revision}", staging, watch)
+            return {}
         if ggufs := gguf_files(listed, self.repository):
             fetch_gguf(repository, revision, repository.measure(revision, ggufs, watch), staging, watch)
             self.transfer = repository.last_transfer
             return {}
-        files = repository.fetch(revision, prepare(repository, revision, listed, staging, watch), staging, watch)
-        self._revision, self._files, self.transfer = revision, tuple(files), repository.last_transfer
-        return {file.name: file.sha256 for file in files if file.sha256}
+        wanted = prepare(repository, revision, listed, staging, watch)
+        adapter = None
+        if has_adapter(names):
+            adapter = read_adapter(self._fetch_adapter(staging.scratch, watch), self.repository)
+        files = repository.fetch(revision, wanted, staging, watch)
+        self._files, self.transfer = tuple(files), repository.last_transfer
+        if adapter:
+            staging.begin(staging.source)  # the hub does not have the files as they are stored
+            take_adapter(adapter, None, staging, watch)
+            self._files = tuple(file for file in files if file.name not in (CONFIG, WEIGHTS_INDEX))
+        note_unused(names, staging)
+        return {file.name: file.sha256 for file in self._files if file.sha256}
 
     def share(self, directory: Path) -> None:
-        """Link the stored model's verified files into the hub's cache, where other programs find them.
+        """Link the stored model's verified weights into the hub's cache, where other programs find them.
 
-        Nothing is copied: if the cache is on another disk or cannot be written, it stays as it is.
+        If the cache is on another disk or cannot be written, it gets no model. Text files are copied: people edit them.
         """
-        if not self._revision or constants.HF_HUB_DISABLE_SYMLINKS:
+        if not self._files or constants.HF_HUB_DISABLE_SYMLINKS:
             return
-        root = Path(constants.HF_HUB_CACHE).expanduser() / f"models--{self.repository.replace('/', '--')}"
+        root = HubRepository(self.repository).cache
         snapshot = root / "snapshots" / self._revision
         with suppress(OSError):
             for path in (root / "blobs", root / "refs", snapshot):
                 path.mkdir(parents=True, exist_ok=True)
-            for file in self._files:
-                blob, name = root / "blobs" / file.etag, snapshot / file.name
-                if file.etag.isalnum() and not name.exists() and (directory / file.name).exists():
+            for file in sorted(self._files, key=lambda file: not is_weights(file.name)):
+                blob, name, own = root / "blobs" / file.etag, snapshot / file.name, directory / file.name
+                if file.etag.isalnum() and not name.exists() and own.exists():
                     name.parent.mkdir(exist_ok=True)
-                    if not blob.exists():
-                        os.link(directory / file.name, blob)
+                    if not blob.exists() and not is_weights(file.name):
+                        Path(shutil.copyfile(own, blob.with_suffix(".meshinfer"))).rename(blob)
+                    elif not blob.exists() and not clone(own, blob):
+                        os.link(own, blob)
                     name.unlink(missing_ok=True)  # a link to a deleted blob
                     name.symlink_to(os.path.relpath(blob, name.parent))
             (root / "refs" / MAIN).write_text(self._revision)
 
-    def _from_cache(self, staging: PartialModel, watch: ProgressObserver, lost: PeerLost) -> dict[str, str]:
-        """Without a connection to the hub, use any revision that is complete in its cache."""
+    def _base(self, repository: HubRepository, watch: ProgressObserver) -> BaseModel:
+        return self.find_base(base_on_hub(repository, self._revision, self._listed, watch), None)
+
+    def _fetch_adapter(self, scratch: Path, watch: ProgressObserver) -> Path:
+        """A directory below `scratch` with the repository's adapter and its text files."""
+        names = (ADAPTER_CONFIG, *ADAPTER_FILES)
+        files = [file for file in self._listed if file.name in names or is_text_file(file.name)]
+        own = PartialModel(self.model_id, scratch / "adapter")
+        own.begin(self._revision)
+        HubRepository(self.repository).fetch_verified(self._revision, files, own, watch)
+        read_adapter(own.files, self.repository)
+        return own.files
+
+    def _in_cache(self, lost: PeerLost) -> Path:
+        """A revision that is complete in the hub's cache. Raises `lost` if there is none."""
+        cache = HubRepository(self.repository).cache
         try:
-            kinds = [*KINDS, *(["*.py"] if staging.trusts_code else [])]
-            directory = Path(snapshot_download(self.repository, local_files_only=True, allow_patterns=kinds))
-            check_model(directory, trusts_code=staging.trusts_code)
+            directory = None if (cache / "refs" / MAIN).exists() else newest_snapshot(cache)
+            directory = directory or Path(
+                snapshot_download(self.repository, local_files_only=True, allow_patterns=list(KINDS))
+            )
+            if not is_adapter_alone(file_names(directory)):
+                check_model(directory, trusts_code=True)
         except (LocalEntryNotFoundError, BadInput):
             raise lost from None
         except CorruptModel as half:
             raise PeerLost(
                 f"{lost.what}; the hub's cache on this machine has only a part: {half.what}", do=lost.do or ELSEWHERE
             ) from None
-        staging.begin(f"hub {self.repository}@{directory.name}")  # the cache does not say which hub it is from
-        take_model(directory, staging, watch)
-        return {}
+        return directory
+
+    def _from_cache(self, directory: Path, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+        names = file_names(directory)
+        base = self.find_base(read_adapter(directory, self.repository).base, None) if is_adapter_alone(names) else None
+        # The cache does not say which hub it is from.
+        take_directory(directory, base, f"hub {self.repository}@{directory.name}", staging, watch)
+        return {name: digest for name in names if is_weights(name) and (digest := blob_digest(directory / name))}
+
+
+def _has_newer(cache: Path, held: Manifest) -> bool:
+    """Whether another program has downloaded another revision into the hub's cache since `held` was pulled."""
+    main = cache / "refs" / MAIN
+    try:
+        is_later = main.stat().st_mtime * 1000 > held.info.pulled_at_ms > 0
+        return is_later and main.read_text().strip() != held.info.repository.rpartition("@")[2]
+    except (OSError, UnicodeDecodeError):
+        return False
+
+
+def base_on_hub(repository: HubRepository, revision: str, listed: Sequence[HubFile], watch: ProgressObserver) -> str:
+    """The base model that the config of a repository's adapter names; empty if it names none."""
+    with tempfile.TemporaryDirectory(prefix="meshinfer-adapter-") as temporary:
+        own = PartialModel(ModelId(repository.name), Path(temporary) / "adapter")
+        own.begin(revision)
+        repository.fetch(revision, [file for file in listed if file.name == ADAPTER_CONFIG], own, watch)
+        return base_named_by(read_json(own.files / ADAPTER_CONFIG))
 
 
 def prepare(

@@ -12,7 +12,6 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models import engine_jobs
-from meshinfer.models.digests import sha256_of
 from meshinfer.models.filenames import CONFIG, SHARD, gguf_type
 from meshinfer.models.gguf_header import read_header
 from meshinfer.models.hub_address import TAKEN_TYPES
@@ -85,11 +84,7 @@ def fetch_gguf(
     describe_gguf(repository, revision, files, watch)
     original = PartialModel(staging.model_id, staging.scratch / "gguf")
     original.begin(revision)
-    for file in repository.fetch(revision, files, original, watch):
-        path = original.files / file.name
-        if file.sha256 and (found := sha256_of(path, watch)) != file.sha256:
-            path.unlink()
-            raise CorruptModel(f"{file.name} arrived with sha256 {found}", expected=file.sha256, do="pull again")
+    repository.fetch_verified(revision, files, original, watch)
     convert_into(original.files / files[0].name, staging, watch, take_source=True)
 
 

@@ -9,16 +9,18 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models import engine_jobs
+from meshinfer.models.adapters import has_adapter, is_adapter_alone
 from meshinfer.models.digests import joint_digest
 from meshinfer.models.download import open_client
 from meshinfer.models.filenames import is_weights
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.hub import prepare
+from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import describe_gguf, gguf_files
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository, missing_of_safetensors
@@ -42,12 +44,19 @@ def describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel 
     revision, listed = repository.list_files(watch)
     if known and known.download.revision == revision:
         return known
-    if files := gguf_files(listed, model_id):
+    names = [file.name for file in listed]
+    if is_adapter_alone(names):  # it needs the memory of its base model, and a little more
+        base = HubRepository(parse_model_id(base_on_hub(repository, revision, listed, watch)))
+        with headers_of(base, *base.list_files(watch), watch) as (_, card, files):
+            pass
+    elif files := gguf_files(listed, model_id):
         files = repository.measure(revision, files, watch)
         card = describe_gguf(repository, revision, files, watch)
     else:
         with headers_of(repository, revision, listed, watch) as (_, card, files):
             pass
+    if has_adapter(names):
+        card = replace(card, model_id=model_id, digest=revision, tensor_degrees=())
     total = sum(file.size_bytes or 0 for file in files)
     return HubModel(card, HubDownload(f"{endpoint()}/{model_id}", revision, total))
 

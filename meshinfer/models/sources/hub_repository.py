@@ -24,7 +24,8 @@ from huggingface_hub.errors import HfHubHTTPError
 from huggingface_hub.utils import build_hf_headers
 
 from meshinfer import __version__
-from meshinfer.base.errors import BadInput, PeerLost
+from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
+from meshinfer.models.adapters import ADAPTER_CONFIG
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.download import (
@@ -41,8 +42,8 @@ from meshinfer.models.download import (
 from meshinfer.models.download_rate import MeasuredDownload
 from meshinfer.models.filenames import CONFIG
 from meshinfer.models.progress import ProgressObserver, Stopped
-from meshinfer.models.sources.directory import take_files
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint, hub_answers, hub_errors
+from meshinfer.models.sources.local_files import take_file
 from meshinfer.models.store import PartialModel
 from meshinfer.models.tensors import MAX_HEADER_BYTES
 
@@ -109,6 +110,11 @@ class HubRepository:
     last_transfer: MeasuredDownload = field(default=MeasuredDownload(), init=False)
     """What the last call of `fetch` has downloaded."""
 
+    @property
+    def cache(self) -> Path:
+        """Its directory in the hub's cache on this machine. It may not exist."""
+        return Path(constants.HF_HUB_CACHE).expanduser() / f"models--{self.name.replace('/', '--')}"
+
     def list_files(self, watch: ProgressObserver) -> tuple[str, list[HubFile]]:
         def ask() -> tuple[str, list[HubFile]]:
             found = HfApi().model_info(self.name, files_metadata=True, timeout=_ANSWER_SECONDS)
@@ -122,7 +128,7 @@ class HubRepository:
 
         host = f"asking {endpoint()} for {self.name}"
         revision, files = self._ask(ask, watch, lambda: watch(host))
-        if not any(file.name == CONFIG or file.name.casefold().endswith(".gguf") for file in files):
+        if not any(file.name in (CONFIG, ADAPTER_CONFIG) or file.name.casefold().endswith(".gguf") for file in files):
             raise BadInput(
                 f"repository {self.name} has no {CONFIG}",
                 expected="an mlx-lm model",
@@ -151,7 +157,9 @@ class HubRepository:
         """Fetch `files`, as far as they are not there yet. Returns them with what the server says about them."""
         files = self.measure(revision, files, watch)
         wanted = [file for file in files if not _is_complete(staging.files / file.name, file)]
-        take_files([path for file in wanted if (path := self._cached(file, revision, watch))], staging, watch)
+        for file in wanted:
+            if not staging.reuse(file.name, file.sha256) and (path := self._cached(file, revision, watch)):
+                take_file(path, file.name, staging, watch)
         wanted = [file for file in wanted if not _is_complete(staging.files / file.name, file)]
         halves = {file.name: staging.scratch / f"{file.name}.part" for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
@@ -177,6 +185,20 @@ class HubRepository:
             _in_parallel(fetch, wanted, tally, show)
             self.last_transfer = MeasuredDownload(total - have, time.monotonic() - began)
         return files
+
+    def fetch_verified(
+        self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
+    ) -> None:
+        """`fetch` for files that do not enter the store as they are, so that the store cannot verify them.
+
+        Raises:
+            CorruptModel: a file has another digest than the hub says. It is deleted.
+        """
+        for file in self.fetch(revision, files, staging, watch):
+            path = staging.files / file.name
+            if file.sha256 and (found := sha256_of(path, watch)) != file.sha256:
+                path.unlink()
+                raise CorruptModel(f"{file.name} arrived with sha256 {found}", expected=file.sha256, do="pull again")
 
     def fetch_headers(
         self,
@@ -232,7 +254,9 @@ class HubRepository:
     def _cached(self, file: HubFile, revision: str, watch: ProgressObserver) -> Path | None:
         """The file in the hub's cache, unless it is missing or damaged there."""
         path = try_to_load_from_cache(self.name, file.name, revision=revision)
-        if not isinstance(path, str) or not _is_complete(Path(path), file):
+        if not isinstance(path, str) and file.sha256:  # another revision may have the same file
+            path = str(self.cache / "blobs" / file.sha256)
+        if not isinstance(path, str) or not _is_complete(Path(path), file) or not os.access(path, os.R_OK):
             return None
         return Path(path) if not file.sha256 or sha256_of(Path(path), watch) == file.sha256 else None
 

@@ -6,10 +6,12 @@ All are of the revision that was the newest one at the beginning, so that two re
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Collection
 
 from meshinfer.base.errors import BadInput, CorruptModel, Refused
 from meshinfer.base.ids import ModelId
+from meshinfer.models.adapters import has_adapter
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.filenames import TOKENIZER, is_weights, stored_name
 from meshinfer.models.own_code import is_code
@@ -63,6 +65,8 @@ def _begin(repository: HubRepository, staging: PartialModel, watch: ProgressObse
     revision, listed = repository.list_files(watch)
     if gguf_files(listed, repository.name):
         raise Refused(f"{repository.name} is in GGUF format", do="pull it without --spread")
+    if has_adapter([file.name for file in listed]):
+        raise Refused(f"{repository.name} has an adapter", do="pull it without --spread")
     staging.begin(f"{SOURCE}{repository.name}@{revision}")
     with headers_of(repository, revision, listed, watch) as (headers, card, files):
         if any(is_code(file.name) for file in files):
@@ -79,7 +83,8 @@ def _begin(repository: HubRepository, staging: PartialModel, watch: ProgressObse
             for path in named_files(staging.files)
             if not is_weights(path.name)
         ]
-        info = ModelInfo(card, tuple(sorted((*weights, *texts), key=lambda file: file.name)))
+        stored = tuple(sorted((*weights, *texts), key=lambda file: file.name))
+        info = ModelInfo(card, stored, time.time_ns() // 1_000_000, f"{repository.name}@{revision}"[:200])
         index = PieceIndex(  # in the same order as that of a complete model
             tuple(
                 divide(headers, file, uses)

@@ -26,7 +26,7 @@ from meshinfer.models.disk import require_free
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.engine_jobs import describe as describe_in_engine
 from meshinfer.models.filenames import WEIGHTS_PATTERN, is_weights
-from meshinfer.models.manifest import check_info
+from meshinfer.models.manifest import check_info, files_digest
 from meshinfer.models.own_code import code_files
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
@@ -55,11 +55,13 @@ async def fetch_from_peer(
     watch: ProgressObserver | None = None,
     describe: Describe | None = None,
     fetched: ModelPart | None = None,
+    *,
+    replaces: bool = False,
 ) -> ModelInfo:
     """Fetch the missing files of a model and store it. Cancelling keeps the data that has arrived.
 
     `fetched` is a part on the same disk with all of the model, if it has been fetched in another way. `describe` replaces the
-    engine.
+    engine. With `replaces`, the model takes the place of a version that is stored here.
 
     Raises:
         ProtocolError: `info` is invalid.
@@ -92,10 +94,12 @@ async def fetch_from_peer(
 
     def publish(staging: PartialModel) -> ModelInfo:
         promised = {file.name: file.sha256 for file in info.files}
-        return store.publish(staging, promised, describe_and_compare, cancellable_watch, as_listed=True)
+        return store.publish(staging, promised, describe_and_compare, cancellable_watch, as_listed=True, copy_of=info)
 
-    async with _making(store, model_id, cancellable_watch) as staging:
-        if held := store.info(model_id):
+    async with _making(store, model_id, cancellable_watch) as made:
+        held = store.info(model_id)
+        staging = replace(made, replaces=held is not None)
+        if held and not replaces:
             if held.card.digest != info.card.digest:
                 raise Refused(
                     f"{model_id} is here with digest {held.card.digest[:16]}…",
@@ -103,7 +107,7 @@ async def fetch_from_peer(
                     do=f"`meshinfer models rm {model_id}` on one of the two nodes, so that they agree",
                 )
             return held
-        staging.begin(f"peer {model_id} {info.card.digest}")
+        staging.begin(f"peer {model_id} {info.card.digest}" + (f" {files_digest(info.files)}" if held else ""))
         if fetched is not None:
             await trio.to_thread.run_sync(_take_files, info.files, fetched, staging.files)
         require_free(staging.root, _missing_bytes(info.files, staging), f"fetching {model_id}")

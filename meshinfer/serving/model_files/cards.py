@@ -1,6 +1,7 @@
 """Model cards by model id: from this node's store, or from a peer that holds the model and then cached by digest.
 
-A node that stores only some layers of a model knows its card too. It is asked if no node has all of the model.
+A node that stores only some layers of a model knows its card too. It is asked if no node has all of the model. If nodes have
+different versions, the card is that of the newest one (`models.versions`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,11 @@ from collections.abc import Callable
 from meshinfer.base.errors import MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.catalogue import not_in_mesh
+from meshinfer.models.manifest import files_digest
+from meshinfer.models.versions import versions_in
+from meshinfer.topology.card import ModelVersion
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import MODEL_INFO, ModelInfo, ModelInfoRequest
@@ -39,7 +44,7 @@ class ModelCards:
         self._local = local
         self._timeout_seconds = timeout_seconds
         self._remembered: OrderedDict[tuple[ModelId, str], ModelInfo] = OrderedDict()
-        """By id and digest: the same weights may be stored under several ids."""
+        """By id and the digest of the model or of its files: the same weights may be stored under several ids."""
         transport.serve(MODEL_INFO, self._answer)
 
     def holders(self, model_id: ModelId) -> dict[NodeId, str]:
@@ -55,19 +60,47 @@ class ModelCards:
             for held in (*card.parts, *card.rank_parts)
             if held.model_id == model_id
         }
-        return whole | {node: digest for node, digest in parts.items() if node not in whole}
+        holders = whole | {node: digest for node, digest in parts.items() if node not in whole}
+        versions = self._versions(model_id)
+        newest = next(iter(versions.values()), None)
+        for card in staying:
+            if newest is None or (own := versions.get(card.node_id)) is None or card.node_id not in holders:
+                continue
+            if own.digest == newest.digest and own.files != newest.files:  # the same weights with an old template
+                del holders[card.node_id]
+                continue
+            for held in (*card.models, *card.parts, *card.rank_parts):  # it may also have an older version
+                if held.model_id == model_id and held.digest.startswith(own.digest):
+                    holders[card.node_id] = held.digest
+        return holders
+
+    def is_replaced(self, placement: Placement) -> bool:
+        """Whether a pull has brought other weights for the placement's model."""
+        newest = next(iter(self._versions(placement.model_id).values()), None)
+        if newest is None or placement.model_digest.startswith(newest.digest):
+            return False
+        local = self._local(placement.model_id)  # it may be too new to be announced
+        return not (local and local.card.digest == placement.model_digest and local.pulled_at_ms >= newest.pulled_at_ms)
+
+    def _versions(self, model_id: ModelId) -> dict[NodeId, ModelVersion]:
+        return versions_in((card for card in self._topology().nodes if not card.leaving), model_id)
 
     async def get(self, model_id: ModelId) -> ModelInfo:
-        """The card and file list of `model_id`.
+        """The card and file list of the newest version of `model_id`.
 
         Raises:
             UnknownModel: no live node holds it.
             PeerLost: the nodes that hold it do not answer.
         """
-        local = self._local(model_id)
-        if local is not None:
+        local, versions = self._local(model_id), self._versions(model_id)
+        newest = next(iter(versions.values()), None)
+        if local and (
+            not newest or local.pulled_at_ms >= newest.pulled_at_ms or files_digest(local.files) == newest.files
+        ):
             return local
         holders = self.holders(model_id)
+        if newest and (holders or local):
+            holders = {node: each.files for node, each in versions.items() if each.files == newest.files}
         if not holders:
             raise not_in_mesh(model_id, (held.model_id for card in self._topology().nodes for held in card.models))
         failure: MeshinferError | None = None
@@ -85,7 +118,7 @@ class ModelCards:
             except MeshinferError as error:
                 failure = error
                 continue
-            self._remembered[model_id, info.card.digest] = info
+            self._remembered[model_id, files_digest(info.files) if newest else info.card.digest] = info
             while len(self._remembered) > REMEMBERED_CARDS:
                 self._remembered.popitem(last=False)
             return info
@@ -94,7 +127,11 @@ class ModelCards:
     async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
         model_id = decode(ModelInfoRequest, payload).model_id
-        local = self._local(model_id) or self._local_part(model_id)
+        local = max(filter(None, (self._local(model_id), self._local_part(model_id))), key=_pulled_at, default=None)
         if local is None:
             raise UnknownModel(f"this node does not hold {model_id[:128]!r}")
         return encode(local)
+
+
+def _pulled_at(info: ModelInfo) -> int:
+    return info.pulled_at_ms

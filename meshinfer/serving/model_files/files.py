@@ -20,6 +20,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
 from meshinfer.models.filenames import PIECES
+from meshinfer.models.other_stores import find_model
 from meshinfer.models.own_code import is_code
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex
@@ -81,7 +82,9 @@ class ModelFiles:
         transport.serve(MODEL_CHUNK, self._answer)
 
     async def path(self, model_id: ModelId, progress: Callable[[int, int], None]) -> Path:
-        """The model's directory, with the files' sizes checked; fetched from a peer first if it is not here.
+        """The model's directory, with the files' sizes checked; fetched first if it is not here.
+
+        It comes from a peer, or else from another program's store on this machine.
 
         Raises:
             UnknownModel: no live node holds it. CorruptModel: a file does not match its digest.
@@ -94,27 +97,38 @@ class ModelFiles:
                     transfer.note(moment)
                     progress(moment.done_bytes, moment.total_bytes)
 
-                await self._fetch(model_id, note)
+                if not self._cards.holders(model_id) and await trio.to_thread.run_sync(find_model, model_id):
+                    await self._pull(model_id, note, look_again=False)
+                else:
+                    await self._fetch(model_id, note)
         await trio.to_thread.run_sync(self._store.verify, model_id)
         return await trio.to_thread.run_sync(self._store.path, model_id)
 
     async def get(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         """Store the model here: from another node if one has it, otherwise from the hub, in a process of its own.
 
+        A stored model is replaced if its source has changed. That of a copy is the mesh.
+
         Raises:
             BadInput: there is no such model, or it cannot run here.
             PeerLost: the hub cannot be reached. CorruptModel: a file is damaged. NoRoom: the disk is full.
         """
-        if await trio.to_thread.run_sync(self._store.info, model_id) is not None:
-            return
-        if self._cards.holders(model_id).keys() - {self._node_id}:
+        held = await trio.to_thread.run_sync(self._store.manifest, model_id)
+        is_copy = held is None or held.source.startswith("peer ")
+        if is_copy and self._cards.holders(model_id).keys() - {self._node_id}:
             try:
-                await self._fetch(model_id, progress)
+                if held is None or (await self._cards.get(model_id)).files != held.info.files:
+                    await self._fetch(model_id, progress, replaces=held is not None)
             except (PeerLost, DeadlineExceeded, ProtocolError, CorruptModel, UnknownModel) as error:
                 log.warning("%s comes from the hub instead of another node: %s", model_id, error)
             else:
-                return
-        await pull_in_process(model_id, self._store.root, progress)
+                if held is None or not held.origin:
+                    return
+        await self._pull(model_id, progress)
+
+    async def _pull(self, model_id: ModelId, progress: Callable[[Progress], None], *, look_again: bool = True) -> None:
+        await trio.to_thread.run_sync(self._store.directory.create)  # the process does not know the home
+        await pull_in_process(model_id, self._store.root, progress, look_again=look_again)
 
     async def layers_path(
         self,
@@ -145,16 +159,22 @@ class ModelFiles:
                 f"{model_id} is another version now than when it was placed", do="try again: it is then placed again"
             )
         if any(is_code(file.name) for file in info.files):
+            if held is not None:
+                raise Refused(
+                    f"this node has an older version of {model_id}", do=f"`meshinfer models pull {model_id}` there"
+                )
             return await self.path(model_id, progress)
 
         if stored := await trio.to_thread.run_sync(self._exchange.parts.find, model_id, digest):
             await _with_progress(lambda watch: stored.drop_damaged(choose(stored.index), watch), progress)
-        holders, reader = self._holders(model_id, digest), self._reader(model_id)
+        holders, reader = self._holders(info), self._reader(info)
         try:  # without the lock: a seat must not wait for a pull of the whole model
             part = await self._exchange.fetch(
                 info, lambda index: index.common, holders, reader, lambda _done, _total: None, for_rank=ranks > 1
             )
         except NotShared as error:
+            if held is not None:  # of another version
+                raise
             log.warning("%s: copying all of the model", error)
             return await self.path(model_id, progress)
         can_load(part.files)
@@ -191,7 +211,7 @@ class ModelFiles:
             return ()
         with self._shown(model_id, start, end) as note:
             if request.is_staged:
-                reader = self._reader(model_id, source)
+                reader = self._reader(info, source)
                 return await self._exchange.take_staged(request, source, reader, note)
             choose = partial(pieces_of_share, request)
             await self._fetch_layers(self._exchange, info, choose, note, for_rank=request.ranks > 1)
@@ -199,12 +219,13 @@ class ModelFiles:
 
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
-        if await trio.to_thread.run_sync(self._store.info, model_id) is not None:
-            return await trio.to_thread.run_sync(self._store.path, model_id)
+        held = await trio.to_thread.run_sync(self._store.info, model_id)
         info = await self._cards.get(model_id)
+        if held is not None and held.files == info.files:
+            return await trio.to_thread.run_sync(self._store.path, model_id)
         async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
-            is_only_here = self._cards.holders(model_id).keys() == {self._node_id}
-            return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(model_id))
+            is_only_here = self._holders(info)() == [self._node_id]
+            return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
 
     async def _fetch_layers(
         self,
@@ -217,11 +238,10 @@ class ModelFiles:
         for_rank: bool = False,
     ) -> ModelPart:
         """Fetch the chosen pieces that are missing here. See `PieceExchange.fetch`."""
-        model_id = info.card.model_id
-        holders, reader = self._holders(model_id, info.card.digest), self._reader(model_id)
+        holders, reader = self._holders(info), self._reader(info)
         return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
-    async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
+    async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False) -> None:
         info = await self._cards.get(model_id)
         log.info("fetching %s from a peer", model_id)
 
@@ -236,8 +256,8 @@ class ModelFiles:
 
         async with self._fetching.hold(model_id):
             part = await self._fetch_all_pieces(info, copying)
-            reader, watch = self._reader(model_id), ProgressObserver(progress=shown)
-            await fetch_from_peer(info, reader, self._store, watch, fetched=part)
+            reader, watch = self._reader(info), ProgressObserver(progress=shown)
+            await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces)
         if part is not None and self._exchange is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)
 
@@ -245,10 +265,9 @@ class ModelFiles:
         """A part that has all of the model; None if no node can send pieces of it."""
         if self._exchange is None:
             return None
-        model_id, digest = info.card.model_id, info.card.digest
         try:
             return await self._exchange.fetch(
-                info, lambda index: index.pieces, self._holders(model_id, digest), self._reader(model_id), progress
+                info, lambda index: index.pieces, self._holders(info), self._reader(info), progress
             )
         except NotShared as error:
             log.warning("%s: copying its files in control messages", error)
@@ -268,24 +287,20 @@ class ModelFiles:
 
             yield note
 
-    def _holders(self, model_id: ModelId, digest: str) -> Callable[[], list[NodeId]]:
-        return lambda: [node for node, other in self._cards.holders(model_id).items() if other == digest]
+    def _holders(self, info: ModelInfo) -> Callable[[], list[NodeId]]:
+        card = info.card
+        return lambda: [node for node, digest in self._cards.holders(card.model_id).items() if digest == card.digest]
 
     def _reader(
-        self, model_id: ModelId, source: NodeId | None = None
+        self, info: ModelInfo, source: NodeId | None = None
     ) -> Callable[[ModelChunkRequest], Awaitable[ModelChunk]]:
         """A function that reads chunks from one peer that holds the model until that peer fails, then from the next. With
         `source`, only from that one.
         """
-        failed: set[NodeId] = set()
+        model_id, failed = info.card.model_id, set[NodeId]()
 
         async def read(request: ModelChunkRequest) -> ModelChunk:
-            holders = [
-                node
-                for node, digest in sorted(self._cards.holders(model_id).items())
-                if digest == request.digest and node != self._node_id
-            ]
-            holders = [source] if source else holders
+            holders = [source] if source else sorted(set(self._holders(info)()) - {self._node_id})
             if not holders:
                 raise UnknownModel(
                     f"no live node holds {model_id} with digest {request.digest[:16]} any more",

@@ -203,7 +203,7 @@ class PieceExchange:
             NoRoom: the disk is full.
         """
         known = await trio.to_thread.run_sync(self.parts.find, info.card.model_id, info.card.digest)
-        if known and not (await trio.to_thread.run_sync(_missing, known, choose))[1]:
+        if known and known.info.files == info.files and not (await trio.to_thread.run_sync(_missing, known, choose))[1]:
             await trio.to_thread.run_sync(known.list_ranges)
             return known
         offers = await self._offers(info, holders)

@@ -1,0 +1,96 @@
+"""Tells whether the models' directory is there. It may be on an external or a network disk.
+
+A disk that is not connected often leaves an empty directory, its mount point. Files written there would fill the
+system's disk, and be hidden when the disk returns. So the home notes the directory once it has been in use
+(`HOME/models-directory`), and from then on an empty or absent directory means that its disk is missing.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from meshinfer.base.errors import Refused
+from meshinfer.base.files import write_atomically
+
+log = logging.getLogger(__name__)
+
+_NOTE = "models-directory"
+_MOUNT_ROOTS = tuple(map(Path, ("/Volumes", "/media", "/run/media", "/mnt")))
+"""Where systems mount external disks."""
+
+
+class ModelsDirectory:
+    """The directory `root` of the store that belongs to `home`. Without a home it is never missing. Methods block."""
+
+    def __init__(self, root: Path, home: Path | None = None) -> None:
+        self._root, self._home = root, home
+        self._was_missing = False
+
+    def is_missing(self) -> bool:
+        """Whether the directory's disk is not connected, or does not answer."""
+        if self._home is None or (self._root.parent == self._home and not os.path.islink(self._root)):  # noqa: PTH114 - never raises
+            return False
+        try:
+            with os.scandir(self._root) as entries:
+                is_used = any(entry.name != ".DS_Store" for entry in entries)
+        except FileNotFoundError:
+            return self._is_noted() or not self._can_be_created()
+        except OSError:
+            return True
+        if is_used:
+            self._note()
+        return not is_used and self._is_noted() and not os.path.ismount(self._root)
+
+    def report_change(self) -> None:
+        """Log it if the disk has gone or returned since the last call."""
+        is_missing = self.is_missing()
+        if is_missing and not self._was_missing:
+            log.warning("%s; its models are unavailable until the disk is connected", self._what())
+        elif self._was_missing and not is_missing:
+            log.info("the models' directory %s is back", self._root)
+        self._was_missing = is_missing
+
+    def require(self) -> None:
+        """Call this before writing.
+
+        Raises:
+            Refused: the disk is missing.
+        """
+        if self.is_missing():
+            assert self._home is not None
+            anew = f"delete {self._home / _NOTE}" if self._is_noted() else "create the directory"
+            raise Refused(self._what(), do=f"connect its disk; to begin an empty store in this place, {anew}")
+
+    def create(self) -> None:
+        """Create the directory for its first use. Raises as `require`."""
+        self.require()
+        (self._root / ".locks").mkdir(parents=True, exist_ok=True)
+        self.is_missing()  # notes it
+
+    def _what(self) -> str:
+        return f"the models' directory {self._root} is missing"
+
+    def _can_be_created(self) -> bool:
+        """Whether a directory that was never used is clearly on a disk that is connected."""
+        if self._root.is_symlink():
+            return False
+        root = self._root.resolve()
+        if mounts := next((each for each in _MOUNT_ROOTS if root.is_relative_to(each)), None):
+            return any(os.path.ismount(each) for each in root.parents if each.is_relative_to(mounts))
+        return root.parent.is_dir() or root.is_relative_to(Path.home())
+
+    def _is_noted(self) -> bool:
+        assert self._home is not None
+        try:
+            return (self._home / _NOTE).read_bytes() == os.fsencode(self._root)
+        except OSError:
+            return False
+
+    def _note(self) -> None:
+        assert self._home is not None
+        if not self._is_noted():
+            with suppress(OSError):  # a full home must not hide the models
+                write_atomically(self._home / _NOTE, os.fsencode(self._root))

@@ -1,0 +1,149 @@
+"""Finds the models that other programs hold on this machine: Ollama, LM Studio, and the cache of the Hugging Face hub.
+
+Only names, sizes and configs are read, so a search takes milliseconds. A store that cannot be read has no models.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.ids import ModelId, parse_model_id
+from meshinfer.models.catalogue import parse_model_name
+from meshinfer.models.filenames import CONFIG, gguf_type
+from meshinfer.models.gguf_parts import gguf_models_in, gguf_parts, name_of_whole
+from meshinfer.models.json_file import read_json
+from meshinfer.models.ollama_names import id_part, ollama_id
+from meshinfer.models.ollama_store import ollama_models
+from meshinfer.models.runnable import check_config, check_names, named_files
+from meshinfer.models.store import ModelStore
+
+OLLAMA, LM_STUDIO, HUB_CACHE = "Ollama", "LM Studio", "Hugging Face cache"
+
+
+@dataclass(frozen=True, slots=True)
+class FoundModel:
+    """A model in another program's store."""
+
+    name: str
+    """What that program calls it."""
+    model_id: ModelId
+    """The id that it gets here."""
+    program: str
+    path: Path
+    """Its directory, its GGUF file, or Ollama's manifest."""
+    size_bytes: int
+    problem: str = ""
+    """Why it cannot run here, if that is known without reading its weights."""
+
+    @property
+    def is_hub_snapshot(self) -> bool:
+        """Whether it is a whole repository of the hub, which may have a newer revision."""
+        return self.program == HUB_CACHE and self.path.is_dir()
+
+
+def found_models() -> tuple[FoundModel, ...]:
+    """The models of all other programs. Of several with the same id, the first one counts. Blocks."""
+    found: dict[ModelId, FoundModel] = {}
+    for model in (*_of_ollama(), *_of_lm_studio(), *_of_hub_cache()):
+        found.setdefault(model.model_id, model)
+    return tuple(found.values())
+
+
+def not_stored(store: ModelStore) -> tuple[FoundModel, ...]:
+    """Those of `found_models` that are not in `store`, under any id. Blocks."""
+    manifests = store.manifests()
+    known = {each.info.card.model_id for each in manifests} | {each.origin for each in manifests}
+    return tuple(model for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
+
+
+def find_model(name: str) -> FoundModel | None:
+    """The model that another program holds under this name, or that gets this id here. Blocks."""
+    wanted = [name.strip(), ollama_id(name) or ""]
+    with suppress(BadInput):
+        wanted.append(parse_model_name(name))
+    models = found_models()
+    for text in wanted:
+        for model in models:
+            if text.casefold() in (model.name.casefold(), model.model_id.casefold()):
+                return model
+    return None
+
+
+def hub_cache() -> Path:
+    """Where the hub's library keeps its cache. Importing the library to ask would take 0.6 s."""
+    home = os.environ.get("HF_HOME") or f"{os.environ.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
+    cache = os.environ.get("HF_HUB_CACHE") or os.environ.get("HUGGINGFACE_HUB_CACHE") or f"{home}/hub"
+    return Path(os.path.expandvars(cache)).expanduser().absolute()
+
+
+def newest_snapshot(repository: Path) -> Path | None:
+    """In a repository's directory in the hub's cache: the files of its main branch, or else those downloaded last."""
+    with suppress(OSError, UnicodeDecodeError):
+        if (main := repository / "snapshots" / (repository / "refs" / "main").read_text().strip()).is_dir():
+            return main
+    return max(_directories(repository / "snapshots"), key=lambda path: path.stat().st_mtime, default=None)
+
+
+def _of_ollama() -> Iterator[FoundModel]:
+    for model in ollama_models():
+        if (model_id := ollama_id(model.name)) and model.layers:  # a model in Ollama's cloud has none
+            size_bytes = sum(layer.size_bytes for layer in model.layers)
+            yield FoundModel(model.name, model_id, OLLAMA, model.manifest, size_bytes, model.problem)
+
+
+def _of_lm_studio() -> Iterator[FoundModel]:
+    homes = [Path.home() / ".lmstudio", Path.home() / ".cache" / "lm-studio"]
+    with suppress(OSError, UnicodeDecodeError):
+        homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text(encoding="utf-8-sig").strip()))
+    for home in homes:
+        roots = [home / "models"]
+        with suppress(MeshinferError, OSError):
+            if isinstance(chosen := read_json(home / "settings.json").get("downloadsFolder"), str):
+                roots.insert(0, Path(chosen).expanduser())
+        for directory in (each for root in roots for owner in _directories(root) for each in _directories(owner)):
+            yield from _in_repository(directory.parent.name, directory.name, directory, LM_STUDIO)
+
+
+def _of_hub_cache() -> Iterator[FoundModel]:
+    for directory in _directories(hub_cache()):
+        kind, _, repository = directory.name.partition("--")
+        owner, _, name = repository.partition("--")
+        if kind == "models" and name and (snapshot := newest_snapshot(directory)):
+            yield from _in_repository(owner, name, snapshot, HUB_CACHE)
+
+
+def _in_repository(owner: str, name: str, directory: Path, program: str) -> list[FoundModel]:
+    """The language models among the files of a repository. The hub's cache also has other kinds, and single files."""
+    found: list[FoundModel] = []
+    with suppress(MeshinferError, OSError):
+        model_id = _id_of(owner, name)
+        with suppress(MeshinferError):
+            names = [path.name for path in directory.iterdir() if path.is_file()]
+            check_names(names, name)
+            check_config(read_json(directory / CONFIG), name, names=names, trusts_code=True)
+            size_bytes = sum(path.stat().st_size for path in named_files(directory))
+            return [FoundModel(f"{owner}/{name}", model_id, program, directory, size_bytes)]
+        files = [file for place in (directory, *_directories(directory)) for file in gguf_models_in(place)]
+        for file in files:
+            with suppress(MeshinferError):  # parts are missing
+                size_bytes = sum(part.stat().st_size for part in gguf_parts(file))
+                own_id = model_id if len(files) == 1 else _id_of(owner, name_of_whole(file))
+                called = f"{owner}/{name}:{kind}" if (kind := gguf_type(file.name)) else own_id
+                found.append(FoundModel(called, own_id, program, file, size_bytes))
+    return found
+
+
+def _id_of(owner: str, name: str) -> ModelId:
+    return parse_model_id(f"{id_part(owner)}/{id_part(name)}")
+
+
+def _directories(root: Path) -> list[Path]:
+    try:
+        return sorted(path for path in root.iterdir() if not path.name.startswith(".") and path.is_dir())
+    except OSError:
+        return []

@@ -1,0 +1,157 @@
+"""Decides which source a name or a path means.
+
+A path is recognised by its content. A name means, in this order: a stored model, whose source is the one that it was
+pulled from; a model in another program's store; a known alias; a repository of the hub.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.ids import ModelId, parse_model_id
+from meshinfer.models.adapters import is_adapter_alone
+from meshinfer.models.catalogue import SMOLLM2_ID, parse_model_name, resolve
+from meshinfer.models.filenames import CONFIG, SHARD, is_weights
+from meshinfer.models.gguf_parts import gguf_models_in, is_gguf, name_of_whole
+from meshinfer.models.hub_address import HUB_PREFIXES
+from meshinfer.models.manifest import Manifest
+from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.ollama_store import OllamaModel, models_in, read_manifest
+from meshinfer.models.other_stores import find_model
+from meshinfer.models.sources import Source
+from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
+from meshinfer.models.sources.gguf import GgufSource
+from meshinfer.models.sources.local_files import blob_digest
+from meshinfer.models.sources.ollama import OllamaSource
+from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
+from meshinfer.models.store import ModelStore
+
+
+def is_path(what: str) -> bool:
+    """Whether `what` has the form of a path. `owner/name` does not, even if such a directory exists."""
+    if "://" in what or what.casefold().startswith(HUB_PREFIXES):
+        return False
+    return what.startswith(("/", "./", "../", "~")) or what in {".", ".."} or what.casefold().endswith((".gguf", "/"))
+
+
+def locate(what: str, store: ModelStore, as_id: str | None, *, local: bool) -> tuple[ModelId, str]:
+    """The id that a model gets here, and its origin: an absolute path, a hub repository, or the small model's id.
+
+    The origin is empty for a stored model whose source is not known.
+
+    Raises:
+        BadInput, UnknownModel: `what` names no model.
+    """
+    chosen_id = parse_model_id(as_id) if as_id else None
+    if is_path(what) or (local and is_gguf(Path(what))):
+        if not local:
+            raise BadInput(f"{what[:120]!r} is a path", expected="a name; files of this node are pulled on this node")
+        path = Path(what).expanduser().absolute()
+        path = _model_at(path.resolve() if ".." in path.parts else path, by_name=chosen_id is None)
+        return chosen_id or _id_at(path), str(path)
+    held = _held(what, store)
+    if held is None and (found := find_model(what)):
+        return chosen_id or found.model_id, found.model_id if found.is_hub_snapshot else str(found.path)
+    try:
+        model_id = held.info.card.model_id if held else resolve(what, store)
+    except UnknownModel as error:
+        if local and Path(what).is_dir():
+            raise UnknownModel(error.what, do=f"for the directory here: `meshinfer models pull ./{what}`") from None
+        raise
+    except BadInput:
+        if ":" in what and "/" not in what and ollama_id(what):
+            raise UnknownModel(
+                f"neither this node nor Ollama on it has {what!r}",
+                do=f"pull `owner/name` from the hub, or run `ollama pull {what}` first",
+            ) from None
+        raise
+    held = store.manifest(model_id)
+    if held and (held.origin or not chosen_id) and not held.source.startswith("wheel "):
+        return chosen_id or model_id, held.origin
+    return chosen_id or model_id, SMOLLM2_ID if held and held.source.startswith("wheel ") else model_id
+
+
+def source_at(
+    model_id: ModelId,
+    origin: str,
+    wheel: Path | None = None,
+    find_base: FindBase = no_base,
+    *,
+    prefers_cache: bool = False,
+) -> Source:
+    """The source for a result of `locate`.
+
+    Raises:
+        BadInput: the origin has no source, or is not the one that `wheel` is for.
+    """
+    if origin == SMOLLM2_ID:
+        return WheelSource(model_id, SMOLLM2, wheel)
+    if wheel is not None:
+        raise BadInput(f"a wheel for {origin or model_id}", expected=f"one only for {SMOLLM2_ID}")
+    if origin.startswith("/"):
+        path = Path(origin)
+        if ollama := read_manifest(path):
+            return OllamaSource(model_id, ollama)
+        if path.is_dir() or not (path.exists() or path.suffix.casefold() == ".gguf"):
+            return DirectorySource(model_id, path, find_base)
+        # The names of a split model's files lead to its other parts.
+        return GgufSource(model_id, path.resolve() if SHARD.fullmatch(path.resolve().name) else path)
+    if "/" not in origin:
+        raise BadInput(
+            f"{origin or model_id} is a local name, for which no source is known",
+            expected="`owner/name` of the hub, an alias, or a path",
+        )
+    from meshinfer.models.sources.hub import HubSource  # noqa: PLC0415 - its library takes 0.6 s to import
+
+    return HubSource(model_id, origin, find_base, prefers_cache)
+
+
+def _held(name: str, store: ModelStore) -> Manifest | None:
+    """The stored model with exactly this name, alias or name in Ollama."""
+    if (own := ollama_id(name)) and ":" in name and (held := store.manifest(own)):
+        return held
+    with suppress(BadInput):
+        return store.manifest(parse_model_name(name))
+    return None
+
+
+def _model_at(path: Path, *, by_name: bool) -> Path:
+    """The directory, GGUF file or manifest that a path stands for. With `by_name`, Ollama's blob stands for its model."""
+    if path.is_dir():
+        names = file_names(path)
+        if (CONFIG in names and any(map(is_weights, names))) or is_adapter_alone(names):
+            return path
+        files = gguf_models_in(path)
+        if len(files) > 1:
+            raise BadInput(f"{path} has {len(files)} GGUF models", do=f"name one of them, such as {files[0]}")
+        return files[0] if files else path
+    if is_gguf(path):
+        return model.manifest if by_name and (model := _ollama_model_of(path)) else path
+    is_of_directory = path.is_file() and path.suffix.casefold() != ".gguf" and not read_manifest(path)
+    if is_of_directory and path.suffix in (".safetensors", ".json"):
+        return path.parent
+    return path
+
+
+def _ollama_model_of(blob: Path) -> OllamaModel | None:
+    """Of the models that Ollama makes of this file, the one that adds the least."""
+    if blob.suffix or not blob_digest(blob):
+        return None
+    file = blob.resolve()
+    models = [each for each in models_in(file.parent.parent) if each.blobs("model") == [file] and not each.problem]
+    return min(models, key=lambda model: len(model.layers), default=None)
+
+
+def _id_at(path: Path) -> ModelId:
+    if (ollama := read_manifest(path)) and (model_id := ollama_id(ollama.name)):
+        return model_id
+    place = path if blob_digest(path) else path.resolve()
+    name = place.name if place.is_dir() else name_of_whole(place)
+    if place.parent.name == "snapshots" and place.parent.parent.name.startswith("models--"):
+        name = place.parent.parent.name.removeprefix("models--").replace("--", "/")
+    try:
+        return parse_model_id(name)
+    except BadInput as error:
+        raise BadInput(f"{name!r} cannot be the model's id here", do="name it: `--as owner/name`") from error

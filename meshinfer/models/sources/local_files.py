@@ -1,0 +1,106 @@
+"""Takes files of this machine into the store, so that nothing that happens to the originals later can change them.
+
+| file | how |
+|---|---|
+| text | copied as UTF-8, without a byte order mark and with line feeds |
+| weights, on APFS, Btrfs or XFS | cloned: the data is shared until one of the two files is changed |
+| weights that are named by their digest, as in the hub's cache | hard-linked: no program changes them in place |
+| other weights | copied |
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from meshinfer.base.files import clone, link
+from meshinfer.base.ids import digest_hex
+from meshinfer.models.digests import sha256_of
+from meshinfer.models.disk import require_free
+from meshinfer.models.json_file import plain_text
+from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
+from meshinfer.models.store import PartialModel
+
+_BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
+_WEIGHTS = (".safetensors", ".gguf")
+_TEXTS = (".json", ".jinja", ".txt")
+_SAMPLE_BYTES = 256 * 1024
+
+
+def blob_digest(path: Path) -> str:
+    """The SHA-256 by which Ollama or the hub's cache names the file behind `path`; empty for other files."""
+    file = path.resolve()
+    found = _BLOB.fullmatch(file.name)
+    return found[1] if found and "blobs" in file.parts else ""
+
+
+def state_of(paths: Iterable[Path]) -> str:
+    """A value that changes when one of these files is changed, added or removed. Reads half a megabyte of each."""
+    facts: list[bytes] = []
+    for path in paths:
+        status = path.stat()
+        # Programs can set the time of modification, but not ctime. A new hard link changes that, too.
+        changed_ns = status.st_ctime_ns if status.st_nlink == 1 and not blob_digest(path) else 0
+        facts.append(os.fsencode(f"{path.name} {status.st_size} {status.st_mtime_ns} {changed_ns}"))
+        with path.open("rb") as file:  # FAT and network disks count time in seconds
+            facts.append(file.read(_SAMPLE_BYTES))
+            file.seek(max(0, status.st_size - _SAMPLE_BYTES))
+            facts.append(file.read(_SAMPLE_BYTES))
+    return digest_hex(*facts)
+
+
+def take_file(
+    path: Path, name: str, staging: PartialModel, watch: ProgressObserver, *, is_immutable: bool = False
+) -> None:
+    """Make `path` the model's file `name`, unless an earlier attempt has.
+
+    Raises:
+        NoRoom: the disk has too little space for a copy.
+    """
+    target, half = staging.files / name, staging.scratch / f"{Path(name).name}.half"
+    target.parent.mkdir(exist_ok=True)
+    status = path.stat()
+    with suppress(FileNotFoundError):
+        if (target.stat().st_size, target.stat().st_mtime_ns) == (status.st_size, status.st_mtime_ns):
+            return
+    for old in (target, half):
+        old.unlink(missing_ok=True)
+    if not clone(path, half):
+        if name.endswith(_WEIGHTS):
+            if (is_immutable or blob_digest(path)) and link(path.resolve(), target):
+                return
+            if _is_stored(path, name, staging, watch):
+                return
+        require_free(staging.root, status.st_size, f"copying {path.name}")
+        _copy(path, half, watch)
+    with suppress(OSError):  # some disks refuse it; an interrupted pull then copies the file again
+        os.utime(half, ns=(status.st_atime_ns, status.st_mtime_ns))
+    half.rename(target)
+
+
+def make_plain(file: Path) -> None:
+    """Rewrite a text file of a model that an editor has saved with a byte order mark or with CRLF."""
+    if file.suffix in _TEXTS and (plain := plain_text(content := file.read_bytes())) != content:
+        file.unlink()  # it may be read-only
+        file.write_bytes(plain)
+
+
+def _is_stored(path: Path, name: str, staging: PartialModel, watch: ProgressObserver) -> bool:
+    """Take the file from the version that this pull replaces if it is the same there, which needs no disk space."""
+    stored, _ = staging.reusable.get(name, (None, ""))
+    # Earlier releases linked to the user's files.
+    if stored is None or stored.stat().st_nlink > 1 or stored.stat().st_size != path.stat().st_size:
+        return False
+    return staging.reuse(name, sha256_of(path, watch))
+
+
+def _copy(path: Path, target: Path, watch: ProgressObserver) -> None:
+    done, total = 0, path.stat().st_size
+    with path.open("rb") as source, target.open("wb") as copy:
+        while chunk := source.read(CHUNK_BYTES):
+            copy.write(chunk)
+            done += len(chunk)
+            watch(f"copying {path.name}", done, total)

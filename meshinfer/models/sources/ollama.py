@@ -1,0 +1,98 @@
+"""Pulls a model from Ollama's store: its GGUF file, with the system prompt and the sampling options of its Modelfile."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.base.ids import ModelId
+from meshinfer.models.json_file import read_json, write_json
+from meshinfer.models.manifest import Manifest
+from meshinfer.models.ollama_store import OllamaModel
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.gguf import convert_into
+from meshinfer.models.sources.local_files import state_of
+from meshinfer.models.store import PartialModel
+
+_SAMPLING = ("temperature", "top_p", "top_k", "min_p")
+"""The options that a model can suggest in its `generation_config.json`."""
+_APPLIED = ("model", "system", "params", "license")
+_NOT_APPLIED = {
+    "template": "template (the chat template of the GGUF file is used)",
+    "projector": "image projector",
+    "messages": "example messages",
+}
+_OWN_TEMPLATE = "{# The model's own template: #}"
+
+
+@dataclass(frozen=True, slots=True)
+class OllamaSource:
+    """A model of Ollama, and the id that it gets here."""
+
+    model_id: ModelId
+    model: OllamaModel
+
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """See `ChangingSource`."""
+        del watch, held
+        return state_of(layer.blob for layer in self.model.layers if layer.kind in _APPLIED and layer.blob.exists()) + (
+            self.model.problem
+        )
+
+    def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+        """Convert the model.
+
+        Raises:
+            BadInput: it has an adapter, or cannot be converted.
+            CorruptModel: one of its files is missing or damaged.
+        """
+        model = self.model
+        if model.problem:
+            raise BadInput(
+                f"Ollama's {model.name} cannot run here: {model.problem}",
+                do="pull the directory or the hub repository that it was made from",
+            )
+        for layer in model.layers:
+            if layer.kind in ("model", "system", "params") and not layer.blob.is_file():
+                raise CorruptModel(
+                    f"{layer.blob} of Ollama's {model.name} is missing", do=f"`ollama pull {model.name}`"
+                )
+        staging.begin(f"ollama {model.name}")
+        convert_into(model.blobs("model")[0], staging, watch)
+        left_out = [_NOT_APPLIED.get(each.kind, each.kind) for each in model.layers if each.kind not in _APPLIED]
+        for blob in model.blobs("params"):
+            options, file = read_json(blob), staging.files / "generation_config.json"
+            write_json(file, read_json(file) | {name: options[name] for name in _SAMPLING if name in options})
+            left_out += [f"parameter {name}" for name in options if name not in _SAMPLING]
+        for blob in model.blobs("system"):
+            if not _set_system_prompt(staging.files, blob.read_text(encoding="utf-8-sig", errors="replace")):
+                left_out.append("system prompt (the GGUF file has no chat template)")
+        if left_out:
+            staging.notes.append(f"Not applied from the Modelfile of {model.name}: {', '.join(left_out)}.")
+        return {}
+
+
+def _set_system_prompt(directory: Path, prompt: str) -> bool:
+    """Let the chat templates use `prompt` for conversations without a system message. False if there is no template."""
+    file = directory / "tokenizer_config.json"
+    config = read_json(file)
+    if not (templates := config.get("chat_template")):
+        return False
+    message = json.dumps({"role": "system", "content": prompt}, ensure_ascii=False)  # also a literal of Jinja
+
+    def with_prompt(template: str) -> str:
+        return (
+            "{% if not messages or messages[0]['role'] != 'system' %}"
+            f"{{% set messages = [{message}] + messages | list %}}{{% endif %}}"
+            f"{_OWN_TEMPLATE}{template.rpartition(_OWN_TEMPLATE)[2]}"  # an interrupted pull may have added the prompt
+        )
+
+    config["chat_template"] = (
+        with_prompt(templates)
+        if isinstance(templates, str)
+        else [{**each, "template": with_prompt(each["template"])} for each in templates]
+    )
+    write_json(file, config)
+    return True
