@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -71,6 +71,8 @@ _NOISE_SHARE = 0.05
 """An addition of less than this share to a run's time is taken for noise."""
 NARROW = LayerShape(hidden=128, intermediate=128, heads=2, kv_heads=1, vocabulary=128)
 """The narrowest layers that quantisation in groups of 128 allows."""
+LARGEST_WITHOUT_KERNELS = LayerShape(hidden=512, intermediate=1536, heads=8, kv_heads=2)
+"""A CPU without the kernels computes 2 GFLOP/s: the layers of a model with 8 billion weights would take over a minute."""
 NARROW_LAYERS = (2, 18)
 RUNNER_GRAPHS = 7
 """A runner's own work for a step (frames, checks, waking threads) takes as long as building the graphs of this many layers: 1 ms
@@ -103,6 +105,9 @@ class _Probe:
     """Measures one kind of weights."""
 
     def __init__(self, kind: str, shape: LayerShape, platform: Platform, now: Clock) -> None:
+        is_slow = platform.computes_float32 and not platform.keeps_weights
+        if is_slow and shape.weights > LARGEST_WITHOUT_KERNELS.weights:
+            shape = replace(LARGEST_WITHOUT_KERNELS, vocabulary=shape.vocabulary)
         self._kind, self._shape = kind, shape
         self._packing = packing_of(kind)
         self._platform = platform

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import subprocess
 import sys
 from dataclasses import astuple
@@ -23,6 +24,8 @@ from meshinfer.engine.loader import parameters_of
 from meshinfer.engine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
 from meshinfer.engine.platform import Platform, prepare_process
 from meshinfer.engine.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.speed import is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of
 
 SMALL = LayerShape(hidden=256, intermediate=512, heads=4, kv_heads=2, vocabulary=1000)
@@ -210,3 +213,15 @@ def test_report_survives_encoding() -> None:
     assert isinstance(measured, MeasuredKind)
     report = SpeedReport((measured,), MemoryTrial(10, 5, "refused"), 1.0)
     assert msgspec.json.decode(msgspec.json.encode(report), type=SpeedReport) == report
+
+
+@pytest.mark.skipif(sys.platform != "linux" or mx.default_device().type != mx.DeviceType.cpu, reason="needs a Linux CPU")
+def test_the_clock_sees_the_work_of_mlx_without_the_kernels() -> None:
+    """MLX then computes in a thread of its own. The shape is that of a model with 8 billion weights."""
+    job = ["speed", "--kinds", "q4g64", "--shapes", "4096x14336x32x8x1024", "--seconds", "0.5"]
+    environment = {**os.environ, "MESHINFER_KERNELS": "off"}
+    done = subprocess.run(
+        [sys.executable, "-m", "meshinfer.runner", *job], env=environment, capture_output=True, check=True
+    )
+    (measured,) = msgspec.json.decode(done.stdout, type=SpeedReport).kinds
+    assert is_plausible("q4g64", measured.speed, Arithmetic.FLOAT32, 1)

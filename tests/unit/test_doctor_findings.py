@@ -5,14 +5,16 @@ from __future__ import annotations
 import logging
 from datetime import UTC, datetime
 from email.utils import format_datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from meshinfer.api.recent_warnings import KEPT_WARNINGS, RecentWarnings
-from meshinfer.cli.doctor.machine import clock, versions
+from meshinfer.cli.doctor.machine import clock, disk, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
 from meshinfer.cli.doctor.power import minutes_of_gnome, minutes_of_macos
+from meshinfer.mesh.lan_access import REFUSED, advice
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 
 NOW = 1_800_000_000.0
@@ -121,3 +123,30 @@ def test_lost_layers_are_named_with_their_remedies():
     (found,) = incomplete_models({"mine": [[3, 4], [7, 9]]})
     assert found.text == "No live node has the files of layers 3 and 7 to 8 of mine"
     assert all(remedy in found.do for remedy in ("pull mine --spread", "--as mine", "models rm mine"))
+
+
+def test_a_refused_lan_is_reported_only_while_it_lasts() -> None:
+    text = advice("linux", (), "192.168.1.0/24", is_service=False)
+    logged = {text: {"text": text, "last": NOW - 30}}
+    during = findings(state(nodes={"a": node("anna", warning=text)}, warnings=logged), "1")
+    assert [(one.about, one.state, "ufw allow out" in one.do) for one in during if REFUSED in one.text] == [
+        ("network", "bad", True)
+    ]
+    assert not [one for one in findings(state(warnings=logged), "1") if REFUSED in one.text]
+
+
+def test_the_disk_of_the_models_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    external = tmp_path / "external"
+    assert "is not there" in disk(tmp_path, external).text
+    external.mkdir()
+    monkeypatch.setattr("meshinfer.cli.doctor.machine.LITTLE_DISK_BYTES", 2**70)
+    full = disk(tmp_path, external)
+    assert str(external) in full.text
+    assert "`meshinfer config set models_dir PATH`" in full.do
+
+
+def test_an_invalid_settings_file_is_a_finding(tmp_path: Path) -> None:
+    (tmp_path / "settings.toml").write_text("memory = [")
+    defaults, (found,) = settings(tmp_path)
+    assert (defaults.home, found.state) == (tmp_path, "bad")
+    assert "settings.toml" in found.text

@@ -13,6 +13,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.cost import StageSpeed, decode_time
+from meshinfer.planning.measured import UNMEASURED_NODE, node_rates
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import LEAST_STEPS
@@ -25,10 +26,11 @@ from meshinfer.serving.machine.speed_probe import (
     step_seconds,
 )
 from meshinfer.serving.machine.speed_process import ProbeQuestion, _answer, machine_fingerprint
+from meshinfer.serving.machine.throttling import KEPT_SECONDS
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card
-from meshinfer.topology.card import KindSpeed
+from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
+from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.runner_control import Heartbeat
@@ -59,6 +61,8 @@ class Node:
         self.card: tuple[KindSpeed, ...] = ()
         self.usable: list[int] = []
         self.probe_gate = ProbeGate()
+        self.own_card: Callable[[], NodeCard] | None = None
+        self.speed = SPEED
 
     async def ask(self, question: ProbeQuestion) -> SpeedReport:
         self.asked.append(question)
@@ -72,7 +76,7 @@ class Node:
             self.ended.append(end)
         if self.error:
             raise self.error
-        kinds = tuple(MeasuredKind(kind, SPEED, 0.01, 5) for kind, _ in question.kinds)
+        kinds = tuple(MeasuredKind(kind, self.speed, 0.01, 5) for kind, _ in question.kinds)
         return SpeedReport(kinds, self.memory if question.memory_bytes else None, MEASURING_SECONDS)
 
     async def wants(self) -> dict[str, LayerShape]:
@@ -92,6 +96,7 @@ class Node:
             arithmetic=False,
             in_thread=at_once,
             is_slowed=lambda: self.is_slowed,
+            own_card=self.own_card,
         )
         return SpeedProbe(ports, self.probe_gate)
 
@@ -353,3 +358,128 @@ def test_engine_settings_change_the_fingerprint(monkeypatch: pytest.MonkeyPatch)
 def test_a_probe_without_an_answer_reports_the_reason(code: int, output: bytes, reason: str) -> None:
     with pytest.raises(MeshinferError, match=reason):
         _answer(subprocess.CompletedProcess([], code, output, b"text on stderr"))
+
+
+def test_kernels_and_cores_change_the_fingerprint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = tmp_path / "x86-64-v3-1.so", tmp_path / "x86-64-v3-2.so"
+    old.touch()
+    new.touch()
+    seen = {machine_fingerprint("CPU", str(old)), machine_fingerprint("CPU", str(new)), machine_fingerprint("CPU")}
+    assert len(seen) == 3
+    old.unlink()
+    assert machine_fingerprint("CPU", str(old)) == machine_fingerprint("CPU")
+    monkeypatch.setattr("meshinfer.serving.machine.speed_process.usable_cores", lambda: 999)
+    assert machine_fingerprint("CPU") not in seen
+
+
+async def test_a_shortage_during_the_memory_trial_sets_no_limit(node: Node, autojump_clock) -> None:
+    node.memory = MemoryTrial(1000, 0, "pressure")
+    await live(node, 10)
+    assert node.kinds == ["q4g64"]
+    assert node.usable == []
+
+
+# --- implausible speeds ---------------------------------------------------------------------------
+
+IMPOSSIBLE = replace(SPEED, flops_per_second=1e18)
+
+
+async def test_an_implausible_measurement_is_repeated_and_never_published(node: Node, autojump_clock) -> None:
+    node.own_card, node.speed = lambda: node_card("a"), IMPOSSIBLE
+    await live(node, FAILED_AGAIN_SECONDS[0] + 20)
+    assert len(node.asked) == 2
+    assert node.card == ()
+    assert not (node.home / "speed.json").exists()
+
+
+async def test_an_implausible_stored_speed_is_measured_again(node: Node, autojump_clock) -> None:
+    node.speed = IMPOSSIBLE
+    await live(node, 10)
+    node.own_card, node.speed = lambda: node_card("a"), SPEED
+    await live(node, 1)
+    assert node.card == ()
+    await live(node, 10)
+    assert node.card == (KindSpeed("q4g64", SPEED),)
+
+
+def test_planners_distrust_the_card_of_an_earlier_release_without_kernels() -> None:
+    claimed, true = NodeSpeed(8.8e9, 2.4e12, 0.0), NodeSpeed(9.9e9, 8.8e10, 1e-3)  # both from the same machine
+    slow = node_card("slow", computes_float32=True, speeds=(KindSpeed("q4g64", claimed),))
+    fast = node_card("fast", computes_float32=True, keeps_weights=True, speeds=(KindSpeed("q4g64", true),))
+    assert "implausible" in node_rates(slow, CARD).assumed
+    assert not node_rates(fast, CARD).assumed
+    assert node_rates(slow, CARD).layers.stream_bytes_per_second < true.stream_bytes_per_second / 10
+
+
+# --- throttling -----------------------------------------------------------------------------------
+
+
+async def step_for(node: Node, seconds: float, slower: float, sessions: int = 1, base: NodeSpeed = SPEED) -> None:
+    """Report steps that take their predicted CPU time, and `slower` times as long on the wall clock."""
+    predicted = step_seconds(CARD, 0, 8, base, base, False, 0)
+    for _ in range(int(seconds / LOOK_SECONDS)):
+        steps = node.running[KEY][0].steps + 1 if node.running else 1
+        beat = replace(heartbeat(steps, predicted, sessions), step_seconds=slower * predicted)
+        node.busy, node.running = True, {KEY: (beat, placement(), CARD)}
+        await trio.sleep(LOOK_SECONDS)
+
+
+def published_slowness(node: Node, base: NodeSpeed = SPEED) -> float:
+    return base.stream_bytes_per_second / node.card[0].speed.stream_bytes_per_second
+
+
+@pytest.fixture
+async def measured(node: Node, nursery: trio.Nursery, autojump_clock) -> Node:
+    node.own_card = lambda: node_card("a")
+    nursery.start_soon(node.probe().run)
+    await trio.sleep(11)
+    return node
+
+
+async def test_the_card_follows_throttling_both_ways_within_seconds(measured: Node) -> None:
+    await step_for(measured, 600, 1)
+    await step_for(measured, 6, 30)
+    assert published_slowness(measured) == pytest.approx(30, rel=0.05)
+    await step_for(measured, 6, 1)
+    assert published_slowness(measured) == pytest.approx(1)
+
+
+async def test_one_stall_is_no_throttling(measured: Node) -> None:
+    await step_for(measured, 10, 1)
+    await step_for(measured, LOOK_SECONDS, 100)
+    assert published_slowness(measured) == pytest.approx(1)
+
+
+async def test_several_sessions_explain_only_their_share(measured: Node) -> None:
+    await step_for(measured, 10, 4, sessions=4)
+    assert published_slowness(measured) == pytest.approx(1)
+    await step_for(measured, 10, 40, sessions=4)
+    assert published_slowness(measured) == pytest.approx(10, rel=0.05)
+
+
+async def test_announced_load_is_no_throttling(node: Node, nursery: trio.Nursery, autojump_clock) -> None:
+    card = node_card("a", computes_float32=True, keeps_weights=True, load=0.75)
+    node.own_card = lambda: card
+    nursery.start_soon(node.probe().run)
+    await trio.sleep(11)
+    await step_for(node, 10, card.slowdown)
+    assert published_slowness(node) == pytest.approx(1)
+
+
+async def test_a_throttled_node_without_layers_is_measured_again(measured: Node) -> None:
+    await step_for(measured, 10, 10)
+    measured.busy, measured.running, measured.speed = False, {}, SPEED.slower(1.5)
+    await trio.sleep(KEPT_SECONDS[0] - 10)
+    assert published_slowness(measured) == pytest.approx(10, rel=0.05)
+    await trio.sleep(30)
+    assert published_slowness(measured) == pytest.approx(1.5)
+
+
+async def test_a_node_that_never_had_time_to_measure_publishes_its_real_runs(
+    node: Node, nursery: trio.Nursery, autojump_clock
+) -> None:
+    node.own_card, node.busy = lambda: node_card("a"), True
+    nursery.start_soon(node.probe().run)
+    await step_for(node, 10, 8, base=UNMEASURED_NODE)
+    assert node.asked == []
+    assert published_slowness(node, UNMEASURED_NODE) == pytest.approx(8)

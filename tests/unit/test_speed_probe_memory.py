@@ -69,3 +69,10 @@ def test_without_groups_there_is_no_limit(tmp_path: Path) -> None:
 
 def test_this_machine_has_memory_available() -> None:
     assert available_bytes() > 0
+
+
+def test_reading_a_model_twice_takes_no_headroom(tmp_path: Path) -> None:
+    """Its pages are then active, but the kernel still frees them. Mapped files are in use."""
+    group(tmp_path / "mounts", str(8 * GIB), 6 * GIB)
+    (tmp_path / "mounts" / "memory.stat").write_text(f"inactive_file {GIB}\nactive_file {4 * GIB}\nfile_mapped {GIB}\n")
+    assert headroom(tmp_path, "0::/\n") == 6 * GIB

@@ -1,0 +1,125 @@
+"""A node's usable memory follows what other programs leave, and nothing else."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+
+from meshinfer.base.units import GIB, MIB
+from meshinfer.config import Settings
+from meshinfer.serving.machine.usable_memory import UsableMemory, children_bytes, unlisted_bytes
+from meshinfer.testing.cards import node_card
+from meshinfer.testing.cluster import at_once
+from meshinfer.wire.runner_control import Heartbeat
+
+pytestmark = pytest.mark.usefixtures("_without_threads")
+
+
+@pytest.fixture
+def _without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
+
+
+class Machine:
+    """A machine of 32 GiB, whose agent has started with `usable` and a reserve of a half."""
+
+    def __init__(self, nursery: trio.Nursery, usable: int = 4 * GIB, device: int | None = None, **settings: Any) -> None:
+        self.available, self.held = 2 * usable, 0
+        self.card = node_card("a", usable, memory_total_bytes=32 * GIB)
+        self.announced: list[int] = []
+        self.memory = UsableMemory(
+            Settings(memory_reserve=0.5, **settings),
+            lambda: self.card,
+            self.announce,
+            tuple,
+            device,
+            available=lambda: self.available,
+            held=lambda: self.held,
+        )
+        nursery.start_soon(self.memory.run)
+
+    def announce(self, memory_usable_bytes: int) -> None:
+        self.card = replace(self.card, memory_usable_bytes=memory_usable_bytes)
+        self.announced.append(memory_usable_bytes)
+
+    async def has(self, available: int, seconds: float = 6) -> None:
+        self.available = available
+        await trio.sleep(seconds)
+
+
+async def test_memory_is_followed_both_ways_from_none(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery, usable=0)
+    for available in (16 * GIB, 2 * GIB, 0, 8 * GIB):
+        await machine.has(available)
+    assert machine.announced == [8 * GIB, GIB, 0, 4 * GIB]
+
+
+async def test_loading_and_unloading_change_nothing(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery)
+    for loaded in (GIB, 2 * GIB, 3 * GIB):
+        machine.held = loaded
+        await machine.has(8 * GIB - loaded, 30)
+    machine.held = 0  # the system takes a moment to get it back
+    await machine.has(4 * GIB, 2.5)
+    await machine.has(8 * GIB, 60)
+    assert machine.announced == []
+
+
+async def test_small_and_brief_changes_are_not_announced(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery)
+    for _ in range(20):
+        await machine.has(8 * GIB - 300 * MIB, 7)
+        await machine.has(GIB, 2.5)
+        await machine.has(8 * GIB + 300 * MIB, 7)
+        await machine.has(16 * GIB, 0.75)
+    assert machine.announced == []
+
+
+@pytest.mark.parametrize(("follows", "announced"), [(False, []), (True, [GIB, 4 * GIB])])
+async def test_a_size_is_fixed_and_a_share_is_an_upper_bound(
+    follows: bool, announced: list[int], nursery: trio.Nursery, autojump_clock
+) -> None:
+    machine = Machine(nursery, memory_limit_bytes=4 * GIB, memory_limit_follows=follows)
+    await machine.has(2 * GIB)
+    await machine.has(30 * GIB)
+    assert machine.announced == announced
+
+
+async def test_the_limits_of_the_device_and_the_engine_stay(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery, device=12 * GIB)
+    await machine.has(30 * GIB)
+    machine.memory.limit(5 * GIB)
+    await machine.has(31 * GIB)
+    assert machine.announced == [6 * GIB, 5 * GIB]
+
+
+async def test_a_shortage_under_loaded_models_is_reported_once(
+    nursery: trio.Nursery, autojump_clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    machine = Machine(nursery)
+    machine.card = replace(machine.card, memory_promised_bytes=3 * GIB)
+    await machine.has(5 * GIB)
+    assert "may swap" not in caplog.text
+    await machine.has(GIB, 60)
+    assert caplog.text.count("may swap") == 1
+
+
+def test_the_memory_of_a_child_process_counts_as_held() -> None:
+    before = children_bytes()
+    program = f"held = b'1' * {200 * MIB}; print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        held = children_bytes() - before
+        child.communicate(b"\n")
+    assert 190 * MIB < held < 260 * MIB
+
+
+def test_buffers_of_metal_count_as_held() -> None:
+    heartbeat = Heartbeat(0, 0.0, 0, 0, 5 * GIB, 0, GIB, 0.0, 0)
+    assert (unlisted_bytes([heartbeat], "darwin"), unlisted_bytes([heartbeat], "linux")) == (4 * GIB, 0)
