@@ -6,7 +6,7 @@ always shows what the API says. There are no prompts, answers and secrets in it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import asdict
 from typing import Any
 
@@ -15,6 +15,8 @@ from meshinfer.api.control import instance_to_json
 from meshinfer.api.models import entry_to_json
 from meshinfer.api.pulling import pull_json
 from meshinfer.api.recent_requests import RecentRequests
+from meshinfer.base.ids import InstanceId
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json
 
 State = dict[str, dict[str, Any]]
@@ -27,11 +29,14 @@ MOST_LINKED_NODES = 32
 def live_state(backend: Backend, requests: RecentRequests, clock_offset: float) -> State:
     """`clock_offset` is Unix time minus this node's monotonic time."""
     topology = backend.topology()
+    pinned = {model_id for card in topology.nodes for model_id in card.pinned}
+    instances = backend.instances()
+    staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
     return {
-        "nodes": {card.node_id: card_to_json(card) for card in topology.nodes},
+        "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
-        "instances": {one.instance_id: instance_to_json(one) for one in backend.instances()},
+        "instances": {one.instance_id: instance_to_json(one) for one in instances},
         "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings()},
@@ -50,6 +55,13 @@ def difference(before: State, after: State) -> dict[str, Any]:
         if lost := [key for key in known if key not in items]:
             gone[section] = lost
     return {"changed": changed, "gone": gone} if changed or gone else {}
+
+
+def _node(card: NodeCard, staying: Container[InstanceId]) -> dict[str, Any]:
+    """`model_room_bytes` is the memory for one more model, after eviction of all but the instances in `staying`."""
+    kept = sum(seat.promised_bytes for seat in card.seats if seat.instance_id in staying)
+    room = max(0, card.memory_usable_bytes - kept - card.runner_overhead_bytes)
+    return {**card_to_json(card), "model_room_bytes": room}
 
 
 def _links(topology: Topology) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any, Literal
 import trio
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
 from meshinfer.serving.requests import Finished, Generated, GenerateEvent, Waiting
 
 KEPT_REQUESTS = 50
@@ -39,6 +40,8 @@ class RequestProgress:
     ended: float | None = None
     repairs: int = 0
     """How often the answer paused because a node was lost."""
+    node_ids: tuple[NodeId, ...] = ()
+    """The nodes that computed the latest token, in pipeline order."""
 
     def note(self, event: GenerateEvent) -> None:
         match event:
@@ -48,10 +51,11 @@ class RequestProgress:
             case Generated():
                 self.phase, self.phase_done = "answering", 0.0
                 self.output_tokens += 1
+                self.node_ids = event.node_ids
                 self.last_token = trio.current_time()
                 self.first_token = self.first_token or self.last_token
             case Finished():
-                pass
+                self.node_ids = event.node_ids
 
     def end(self, result: object) -> None:
         """Note the result of the request: an error, or anything else for a complete answer."""
@@ -80,6 +84,7 @@ class RequestProgress:
             "tokens_per_second": speed,
             "seconds": None if self.ended is None else round(self.ended - self.started, 3),
             "repairs": self.repairs,
+            "node_ids": list(self.node_ids),
         }
 
 

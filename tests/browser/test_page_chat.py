@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 import trio
 from playwright.sync_api import Page, expect
 
-from meshinfer.base.errors import NoRoom
+from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.testing.backend import Script
 from meshinfer.testing.text import tiny_tokenizer
 
@@ -100,16 +101,51 @@ def test_a_question_can_be_changed(start_node: Callable[..., Any], open_page: Ca
         expect(page.get_by_role("article").first).to_have_text("better question")
 
 
-def test_a_failure_is_readable_and_can_be_tried_again(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node()
     node.backend.script = Script(fail=NoRoom("the model needs 9 GiB and 2 GiB are free", do="add a node"))
     with open_page(node) as page:
         _ask(page, "hello")
-        expect(page.get_by_role("alert")).to_contain_text("needs 9 GiB and 2 GiB are free")
-        node.backend.script = Script(answer="there you are")
+        alert = page.get_by_role("alert")
+        expect(alert.get_by_text("The mesh has too little free memory for tiny.")).to_be_visible()
+        expect(alert.get_by_role("link", name="Add a laptop")).to_be_visible()
+        expect(alert.get_by_text("needs 9 GiB and 2 GiB are free")).to_be_hidden()
+        alert.get_by_text("Details").click()
+        expect(alert.get_by_text("needs 9 GiB and 2 GiB are free")).to_be_visible()
+        node.backend.script = Script(fail=PeerLost("seat 1 is gone"))
         page.get_by_role("button", name="Try again").click()
+        expect(alert).to_contain_text("stopped responding")
+        expect(alert).not_to_contain_text(re.compile("seat", re.IGNORECASE))
+        node.backend.script = Script(answer="there you are")
+        alert.get_by_role("button", name="Try again").click()
         expect(page.get_by_text("there you are")).to_be_visible()
-        expect(page.get_by_role("alert")).to_have_count(0)
+        expect(alert).to_have_count(0)
+        page.get_by_label("Options").click()
+        page.get_by_label("Temperature").fill("-1")
+        page.keyboard.press("Escape")
+        _ask(page, "again")
+        alert.get_by_role("button", name="Reset the options").click()
+        expect(page.get_by_text("there you are")).to_have_count(2)
+
+
+def test_a_long_chat_goes_on_and_its_answers_keep_their_laptops(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    node.backend.script = Script(answer="fine")
+    with open_page(node) as page:
+        _ask(page, "x" * 5000)
+        page.get_by_role("button", name="Shorten the message").click()
+        expect(page.get_by_label("Message", exact=True)).to_have_value("x" * 5000)
+        for count in (1, 2):
+            _ask(page, "x" * 2500)
+            expect(page.get_by_text("first word after")).to_have_count(count)
+            expect(page.get_by_role("button", name="Send")).to_be_visible()
+        page.reload()
+        answer = page.get_by_role("article").last
+        expect(answer).to_contain_text("did not see the 2 oldest messages")
+        laptops = answer.get_by_role("group", name="Computed by").locator(".tag")
+        expect(laptops).to_contain_text(["laptop-0", "laptop-1", "laptop-2"])
 
 
 def test_conversations_are_listed_and_can_be_deleted(

@@ -98,7 +98,7 @@ def sign_out_and_in(page: Page) -> None:
 def pull_with_a_pause(page: Page, hub: HubServer) -> None:
     go_to(page, "Models")
     hub.hold_at = 40 * MIB
-    page.get_by_label("Any model of the hub").fill(MODEL)
+    page.get_by_label("Search models").fill(MODEL)
     page.keyboard.press("Enter")
     expect(page.get_by_text(re.compile(r"% · [34]\d\.\d MiB of"))).to_be_visible(timeout=LONG_MS)
     button(page, "Pause").click()
@@ -110,13 +110,14 @@ def pull_with_a_pause(page: Page, hub: HubServer) -> None:
 def plan(page: Page) -> Locator:
     go_to(page, "Models")
     button(page, "Load …").click()
-    page.get_by_label("Context per answer").select_option("8192")
+    page.get_by_label("Context to reserve").select_option("8192")
     return page.get_by_role("button", name="Load", exact=True)
 
 
 def read_why_it_does_not_fit(page: Page) -> None:
     confirm = plan(page)
     expect(page.get_by_text("This does not fit.")).to_be_visible()
+    page.get_by_text("Details").click()
     expect(page.get_by_text(re.compile(r"would fit with")).first).to_be_visible()
     expect(confirm).to_be_disabled()
 
@@ -133,7 +134,7 @@ def add_a_node(page: Page, start: Start) -> RunningAgent:
 
 def load(page: Page) -> None:
     confirm = plan(page)
-    expect(page.get_by_text(re.compile(r"8,?192 tokens ×")).first).to_be_visible()
+    expect(page.get_by_text(re.compile(r"8,192 tokens grows")).first).to_be_visible()
     confirm.click()
     expect(page.get_by_text("ready", exact=True)).to_be_visible(timeout=LONG_MS)
     page.get_by_text("Why there?").click()
@@ -161,7 +162,7 @@ def chat(page: Page) -> None:
 def look_at_the_mesh(page: Page) -> None:
     go_to(page, "Mesh")
     expect(page.locator(".picture .node")).to_have_count(2)
-    expect(page.locator(".picture")).to_contain_text(re.compile(r"\d (ms|µs)"))
+    expect(page.locator(".picture .share")).to_have_count(2)
     expect(page.locator("main i", has_text="laptop-2")).to_have_count(0)
 
 

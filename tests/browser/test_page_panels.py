@@ -15,6 +15,7 @@ from playwright.sync_api import Route, expect
 from meshinfer.api.backend import MemberEntry, ModelEntry
 from meshinfer.api.recent_warnings import Warned
 from meshinfer.api.sign_in import SignInCookies
+from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.testing.backend import NODE_IDS, Script
@@ -27,6 +28,24 @@ NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input"
 TOO_WIDE = """[document.documentElement, document.querySelector("main"), document.querySelector("main > *")]
     .filter((one) => one.scrollWidth > one.clientWidth)
     .map((one) => one.outerHTML.slice(0, 100))"""
+BAD_LAYOUTS = """async () => {
+    const { arrange } = await import("./page/layout.js");
+    const bad = [];
+    for (const [width, room] of [[300, 150], [338, 440], [700, 200], [1230, 560], [2500, 1200]])
+        for (let count = 1; count <= 40; count += 1)
+            for (const ems of [9, 15]) {
+                const height = Math.max(room, arrange(count, width, room, ems).leastHeight);
+                const { places, box, leastHeight } = arrange(count, width, height, ems);
+                const outside = ({ x, y }) =>
+                    Math.abs(2 * x - width) + box.width > width + 1 || Math.abs(2 * y - height) + box.height > height + 1;
+                const covers = (one, other) =>
+                    one !== other && Math.abs(one.x - other.x) < box.width && Math.abs(one.y - other.y) < box.height;
+                const flickers = Math.max(room, leastHeight) !== height;
+                if (flickers || places.some((one) => outside(one) || places.some((other) => covers(one, other))))
+                    bad.push([width, room, count, ems]);
+            }
+    return bad;
+}"""
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
@@ -34,7 +53,7 @@ def test_a_model_is_loaded_and_unloaded(start_node: Callable[..., Any], open_pag
     node = start_node()
     with open_page(node, "#/models") as page:
         page.get_by_role("button", name="Load …").click()
-        page.get_by_label("Context per answer").select_option("8192")
+        page.get_by_label("Context to reserve").select_option("8192")
         page.get_by_role("radio").nth(1).check()
         expect(page.get_by_text("laptop-1").first).to_be_visible()
         page.get_by_role("button", name="Load", exact=True).click()
@@ -44,11 +63,12 @@ def test_a_model_is_loaded_and_unloaded(start_node: Callable[..., Any], open_pag
         (instance,) = node.backend.instances()
         assert (instance.placement.context_tokens, len(instance.placement.seats)) == (8192, 2)
         page.get_by_role("button", name="Change …").click()
-        page.get_by_label("Answers at once").select_option("2")
+        page.get_by_label("Context to reserve").select_option("1024")
         page.get_by_role("button", name="Load", exact=True).click()
-        expect(page.get_by_text("tokens × 2")).to_be_visible()
+        expect(page.get_by_role("button", name="Close")).to_have_count(0)
         (changed,) = node.backend.instances()
-        assert changed.placement.concurrency == 2
+        assert changed.placement.context_tokens == 1024
+        expect(page.get_by_text(f"{changed.placement.pool_tokens:,} tokens")).to_be_visible()
         page.get_by_role("button", name="Unload").click()
         expect(page.get_by_text("No model is loaded.")).to_be_visible()
 
@@ -63,12 +83,11 @@ def test_a_model_is_not_loaded_with_the_plan_for_earlier_wishes(
         held = list[Route]()
         page.route("**/instance/previews?*", held.append)
         with page.expect_request("**/instance/previews?*"):
-            page.get_by_label("Answers at once").select_option("2")
-        expect(page.get_by_text("tokens × ")).to_be_visible()
+            page.get_by_label("Context to reserve").select_option("1024")
+        expect(page.get_by_text("grows as needed")).to_be_visible()
         expect(load).to_be_disabled()
         held.pop().continue_()
         page.unroute("**/instance/previews?*")
-        expect(page.get_by_text("tokens × 2 answers")).to_be_visible()
         expect(load).to_be_enabled()
 
 
@@ -78,6 +97,8 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
     with open_page(start_node(memory_bytes=MIB), "#/models") as page:
         page.get_by_role("button", name="Load …").click()
         expect(page.get_by_text("This does not fit.")).to_be_visible()
+        expect(page.get_by_text("lacks").first).to_be_hidden()
+        page.get_by_text("Details").click()
         expect(page.get_by_text("lacks").first).to_be_visible()
         expect(page.get_by_role("button", name="Load", exact=True)).to_be_disabled()
         # The page's words for options of the command line.
@@ -86,6 +107,9 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
             "Lower the context or the number of answers at once"
         )
         assert page.evaluate(say, "It would fit with --context 2048.") == "It would fit with 2048 tokens of context."
+        assert page.evaluate(say, "seat 0 of instance 0123456789abcdef failed") == "Part 1 of the model failed"
+        page.get_by_role("link", name="Add a laptop").click()
+        expect(page.get_by_text("The join code is")).to_be_visible()
 
 
 def test_layers_of_a_model_are_shown_and_can_be_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -116,13 +140,68 @@ def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..
         page.get_by_role("button", name="Delete what has arrived").click()
         expect(page.get_by_role("button", name="Get Llama-3.2-1B-Instruct-4bit")).to_be_visible()
         assert node.backend.half == set()
-        page.get_by_label("Any model of the hub").fill("owner/another")
+        page.get_by_label("Search models").fill("owner/another")
         page.keyboard.press("Enter")
         expect(page.get_by_text("50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
         node.run(arrive.set)
         page.get_by_role("button", name="Delete another").click()
         expect(page.get_by_role("button", name="Delete another")).to_have_count(0)
         assert [entry.model_id for entry in node.backend.models()] == ["fake/tiny"]
+
+
+def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node(memory_bytes=2 * GIB)
+    with open_page(node, "#/models") as page:
+        offers, search = (
+            page.get_by_role("list", name="Models to get").locator("li"),
+            page.get_by_label("Search models"),
+        )
+        search.fill("Llama")
+        fits = ["Fits on laptop-0", "Fits on laptop-0", "Fits across laptop-0, laptop-1 and laptop-2", "more memory"]
+        expect(offers).to_contain_text(fits)
+        search.fill("llama3.3:70b")
+        expect(offers).to_have_count(1)
+        node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name="big", memory_usable_bytes=64 * GIB))
+        expect(offers).to_contain_text("Fits on big")
+        search.fill(MARKUP)
+        expect(page.get_by_text("Nothing in the list has this name.")).to_be_visible()
+
+
+def test_a_failed_pull_has_a_button_that_tries_again(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node()
+    node.backend.script = Script(fail=PeerLost("the hub does not answer", do="check the connection"))
+    with open_page(node, "#/models") as page:
+        page.get_by_role("button", name="Get Qwen3-0.6B-4bit").click()
+        expect(page.get_by_role("alert").get_by_text("Check the connection")).to_be_hidden()
+        again = page.get_by_role("alert").get_by_role("button", name="Try again")
+        expect(again).to_be_visible()
+        node.backend.script = Script()
+        again.click()
+        expect(page.get_by_role("button", name="Delete Qwen3-0.6B-4bit")).to_be_visible()
+
+
+def test_the_picture_has_the_layers_and_moves_only_with_an_answer(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    node.backend.script = Script(silent_after_tokens=2)
+    previews = httpx.get(f"{node.url}/instance/previews?model_id=fake/tiny", trust_env=False).json()["previews"]
+    httpx.post(f"{node.url}/instance", json={"placement": previews[-1]["placement"]}, trust_env=False)
+    ask = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hello"}], "stream": True}
+    with open_page(node, "#/mesh") as page:
+        expect(page.locator(".picture .share")).to_have_text([re.compile(f"tiny{at}.{at + 1}") for at in (0, 2, 4)])
+        expect(page.get_by_title("tiny: activations from laptop-1 to laptop-2")).to_be_attached()
+        moving = page.locator(".hop.busy")
+        expect(moving).to_have_count(0)
+        with httpx.stream("POST", f"{node.url}/v1/chat/completions", json=ask, timeout=30, trust_env=False):
+            expect(moving).to_have_count(3)
+            assert page.evaluate("document.getAnimations().length") == 0  # this browser prefers reduced motion
+        expect(moving).to_have_count(0)
+
+
+def test_laptops_never_cover_each_other(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    with open_page(start_node()) as page:
+        assert page.evaluate(BAD_LAYOUTS) == []
 
 
 def test_the_mesh_shows_who_joined_who_is_lost_and_why(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -155,6 +234,7 @@ def test_the_invitation_notices_the_new_node(start_node: Callable[..., Any], ope
         )
         expect(page.get_by_role("list", name="Warnings")).to_contain_text("Another mesh (f00d) is nearby")
         expect(page.get_by_role("list", name="Warnings").locator("code")).to_have_text("meshinfer join <b>")
+        expect(page.get_by_role("button", name="Copy the command")).to_be_visible()
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name="carol"))
         expect(page.get_by_text("carol joined.")).to_be_visible()
 
@@ -167,7 +247,9 @@ def test_requests_of_every_program_are_shown_while_they_run_and_after(
     node.backend.script = Script(answer="abcdef", pace=pace)
     ask = {"model": "fake/tiny", "messages": [{"role": "user", "content": "a secret"}]}
     with open_page(node, "#/activity") as page, ThreadPoolExecutor(1) as program:
+        expect(page.get_by_role("figure")).to_contain_text(re.compile(r"tokens/s.*5 min.*now.*No tokens in the last"))
         program.submit(httpx.post, f"{node.url}/v1/chat/completions", json=ask, timeout=30, trust_env=False)
+        chart = page.get_by_role("figure")
         running = page.get_by_role("listitem")
         expect(running).to_contain_text("python-httpx")
         expect(running).to_contain_text("1 out")
@@ -175,6 +257,9 @@ def test_requests_of_every_program_are_shown_while_they_run_and_after(
         row = page.get_by_role("region", name="Last requests").get_by_role("row").last
         expect(row).to_contain_text("complete")
         expect(row).to_contain_text("7 out")
+        expect(row).to_contain_text("laptop-0, laptop-1 and laptop-2")
+        expect(chart.locator("rect").first).to_be_visible()
+        expect(chart).not_to_contain_text("No tokens")
         expect(page.get_by_text("secret")).to_have_count(0)
 
 

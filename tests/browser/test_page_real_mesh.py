@@ -1,8 +1,13 @@
-"""The page of a real mesh: a person watches an answer survive the loss of a node."""
+"""The page of a real mesh: a person watches an answer survive the loss of a node.
+
+The test leaves the README's two screenshots in its directory (`--basetemp`).
+"""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,21 +19,41 @@ from meshinfer.testing.machines import OneMachine
 from meshinfer.testing.small_model import small_model_store
 
 
+QUESTION = "Give me five good uses for an old laptop, as a numbered list."
+LONG_MS = 120_000
+
+
 @pytest.mark.slow
-def test_an_answer_goes_on_in_the_page_when_a_node_is_killed(open_page: Callable[..., Any]):
+def test_an_answer_goes_on_in_the_page_when_a_node_is_killed(open_page: Callable[..., Any], tmp_path: Path):
     try:
         store = small_model_store()
     except PeerLost as lost:
         pytest.skip(str(lost))
-    with agent_group(OneMachine, store, 3) as mesh:
-        mesh.place(mesh.node_ids()[1:])
-        with open_page(mesh.agents["n0"]) as page:
+    with agent_group(OneMachine, store, 0) as mesh:
+        for name in ("ada", "bob", "carol"):
+            mesh.start(name)
+        mesh.wait_settled()
+        mesh.place(mesh.node_ids())
+        with open_page(mesh.agents["ada"]) as page:
+            panels, answer = page.get_by_role("navigation", name="Panels"), page.get_by_role("article").last
             expect(page.get_by_text("3 nodes")).to_be_visible()
-            page.get_by_label("Message", exact=True).fill("Write a long story about a laptop.")
-            page.keyboard.press("Enter")
-            answer = page.get_by_role("article").last
-            expect(answer.locator(".markdown")).to_contain_text(" ", timeout=120_000)
-            mesh.kill("n2")
-            expect(answer.get_by_text("in the middle of this answer. It went on after")).to_be_visible(timeout=120_000)
-            page.get_by_role("navigation", name="Panels").get_by_role("link", name="Mesh").click()
-            expect(page.get_by_role("heading", name="n2 lost")).to_be_visible()
+            page.get_by_label("Options").click()
+            page.get_by_label("Temperature").fill("0")
+            page.get_by_label("Message", exact=True).fill(QUESTION)
+            page.keyboard.press("Escape")
+            page.get_by_role("button", name="Send").click()
+            expect(answer.get_by_text("tokens/s")).to_be_visible(timeout=LONG_MS)
+            laptops = answer.get_by_role("group", name="Computed by")
+            expect(laptops.locator(".tag")).to_contain_text(["ada", "bob", "carol"])
+            panels.get_by_role("link", name="Mesh").click()
+            expect(page.get_by_role("list", name="Loaded models")).to_contain_text("tokens/s")
+            page.screenshot(path=tmp_path / "mesh.png")
+            mesh.kill("carol")
+            expect(page.get_by_role("heading", name="carol lost")).to_be_visible()
+            page.go_back()
+            expect(answer.get_by_text("carol left in the middle of this answer.")).to_be_visible(timeout=LONG_MS)
+            expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=LONG_MS)
+            page.reload()
+            expect(laptops).to_contain_text(re.compile(r"(ada|bob).*at first by .*carol"))
+            expect(answer.locator(".markdown")).to_be_visible()
+            page.screenshot(path=tmp_path / "chat.png")

@@ -3,33 +3,33 @@
 import { call } from "./api.js";
 import { Code } from "./code.js";
 import { listed } from "./format.js";
-import { html, said, useRef, useState } from "./html.js";
+import { html, useEffect, useRef, useState } from "./html.js";
 import { nodeName, nodeTime, useLive } from "./live.js";
+import { Problem, useAction } from "./problem.js";
 import { Warnings } from "./warnings.js";
 
-export function AddNode() {
+/** `atOnce`: the person came by a button that adds a laptop. */
+export function AddNode({ atOnce }) {
   const { nodes } = useLive();
   const [invitation, setInvitation] = useState(null);
-  const [problem, setProblem] = useState("");
+  const { run, failure } = useAction();
   const before = useRef([]); // empty until the first event has arrived: it names this node at least
   const asked = useRef(0);
-  const show = async () => {
-    setProblem("");
+  const show = () => {
     before.current = Object.keys(nodes);
     asked.current = nodeTime();
-    try {
-      setInvitation(await call("POST", "invitation"));
-    } catch (error) {
-      setProblem(error.message);
-    }
+    run(async () => setInvitation(await call("POST", "invitation")));
   };
+  useEffect(() => {
+    if (atOnce) show();
+  }, [atOnce]);
   if (invitation && before.current.length === 0) before.current = Object.keys(nodes);
   const joined = invitation ? Object.keys(nodes).filter((id) => !before.current.includes(id)) : [];
   return html`<section>
     <h2>Add a node</h2>
     <p>Another laptop in this network adds its memory to the mesh.</p>
     ${!invitation && html`<button type="button" class="primary" onClick=${show}>Show the join code</button>`}
-    ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
+    <${Problem} ...${failure} fix=${failure?.error.code === "forbidden" ? { label: "Copy the command that shows it", copy: "meshinfer invite" } : undefined} />
     ${
       invitation &&
       html`<div class="card invitation">

@@ -2,6 +2,7 @@
 
 import { ApiError, events, send } from "./api.js";
 import { lostNodes } from "./live.js";
+import { currentRoute, finalRoute, rerouted } from "./route.js";
 
 /** What the comments of a stream mean (serving/requests.py, `Waiting`). */
 export const PHASES = {
@@ -15,7 +16,7 @@ export const PHASES = {
 
 /**
  * Ask for an answer, and call `update` with each change of it:
- * `{content, reasoning, phase, done, pauses, stats}`. Returns the last one.
+ * `{content, reasoning, phase, done, pauses, stats, route, earlier, dropped}`. Returns the last one.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
@@ -29,11 +30,12 @@ export async function ask(body, signal, update) {
   let tokens = 0;
   let pausedAt = null;
   let finish = null;
+  let names = null; // of the nodes that computed it
 
   const response = await send(
     "POST",
     "v1/chat/completions",
-    { ...body, stream: true, stream_options: { include_usage: true } },
+    { ...body, truncation: "auto", stream: true, stream_options: { include_usage: true } },
     signal,
   );
   let complete = false;
@@ -51,6 +53,8 @@ export async function ask(body, signal, update) {
     }
     const event = JSON.parse(data);
     if (event.error) throw new ApiError(event.error.message, 200, event.error.code);
+    if (event.dropped_messages) change({ dropped: event.dropped_messages });
+    names = event.nodes ?? names;
     if (event.usage) tokens = event.usage.completion_tokens;
     const choice = event.choices[0];
     if (!choice) continue;
@@ -64,6 +68,7 @@ export async function ask(body, signal, update) {
       content: answer.content + (content ?? ""),
       reasoning: answer.reasoning + (reasoning ?? ""),
       phase: "",
+      ...rerouted(answer, currentRoute(body.model)),
     };
     if (reasoning) changes.thinking = last - first;
     if (pausedAt !== null) {
@@ -75,6 +80,7 @@ export async function ask(body, signal, update) {
   if (!complete) throw new ApiError("The connection ended in the middle of the answer.", 0);
   const spent = last === null ? 0 : last - first;
   return change({
+    ...rerouted(answer, names ? finalRoute(body.model, names) : currentRoute(body.model)),
     phase: "",
     stats: { first, tokens, finish, speed: spent > 0 && tokens > 1 ? (tokens - 1) / spent : null },
   });

@@ -29,14 +29,14 @@ export async function send(method, path, body, signal) {
     response = await fetch(path, options);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new ApiError("This node does not answer. Is the agent still running?", 0);
+    throw new ApiError("This node does not answer. Is `meshinfer up` still running?", 0);
   }
   if (response.ok) return response;
   const content = await response.json().catch(() => null);
   const error = content?.error;
   if (response.status === 401) for (const listener of signedOut) listener();
   throw new ApiError(
-    error?.message ?? `${response.status} ${response.statusText}`,
+    error?.message ?? `The request failed with status ${response.status}.`,
     response.status,
     error?.code,
     content,

@@ -3,42 +3,49 @@
 import { ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
 import { Composer } from "./composer.js";
 import { all, contains, find, fresh, onChange, remove, save, title } from "./conversations.js";
-import { html, said, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { shortModel } from "./format.js";
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { useLive } from "./live.js";
 import { Message } from "./message.js";
+import { Problem } from "./problem.js";
+import { getAgain } from "./pulls.js";
 import { answer, stop, useRunning } from "./running.js";
 
 const NEAR_END_PIXELS = 80;
 const MANY = 8; // conversations, from which on a person wants to search
+const STORAGE_FULL = { message: "This browser's storage is full, so this chat ends with the page." };
 const IDEAS = [
   "Explain how a laptop runs a language model, in three sentences.",
   "Write a Python function that finds the longest line of a file.",
   "Plan a week of simple dinners for two people.",
 ];
 
+const WITH = "with:";
+
+/** The address of a new chat with this model. */
+export const chatWith = (model) => `#/chat/${WITH}${encodeURIComponent(model)}`;
+
 export function Chat({ id }) {
   const conversations = useConversations();
   const stored = id ? find(id) : null;
-  const [draft, setDraft] = useState(() => fresh(""));
+  const [draft, setDraft] = useState(() => fresh(new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? ""));
   const conversation = stored ?? draft;
   const { models, instances, updatedAt } = useLive();
   const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || conversation.model;
   const writing = useRunning(conversation.id);
-  const [problem, setProblem] = useState("");
+  const [isFull, setFull] = useState(false); // the browser's storage
   const [edited, setEdited] = useState(null); // the index of a question that is written again
   useEffect(() => setEdited(null), [conversation.id]);
 
   const change = (changes) => {
     const next = { ...conversation, model, ...changes, updated: Date.now() };
     if (!stored) setDraft(next);
-    if (next.messages.length > 0 && !save(next)) {
-      setProblem("This browser's storage is full: this conversation ends with the page. Delete older ones.");
-    }
+    if (next.messages.length > 0) setFull(!save(next));
     return next;
   };
-  const reply = (messages) => {
-    const next = change({ messages });
+  const reply = (messages, changes = {}) => {
+    const next = change({ messages, ...changes });
     if (!stored) {
       location.hash = `#/chat/${next.id}`;
       setDraft(fresh(model));
@@ -50,9 +57,15 @@ export function Chat({ id }) {
     setEdited(null);
     reply([...kept, { role: "user", ...question }]);
   };
-  const again = () => {
-    const last = conversation.messages.findLastIndex((message) => message.role === "user");
-    reply(conversation.messages.slice(0, last + 1));
+  const question = conversation.messages.findLastIndex((message) => message.role === "user");
+  const again = (changes) => reply(conversation.messages.slice(0, question + 1), changes);
+  const fix = fixOf(conversation.messages.at(-1), { models, options: conversation.options, again, edit: () => setEdited(question) });
+  const makeSpace = () => {
+    const others = conversations.filter((one) => one.id !== conversation.id);
+    const older = others.slice(Math.floor(others.length / 2));
+    if (!confirm(`Delete the ${older.length} oldest of ${conversations.length} chats?`)) return;
+    for (const one of older) remove(one.id);
+    change({});
   };
 
   const messages = writing ? [...conversation.messages.slice(0, -1), writing] : kept;
@@ -69,8 +82,8 @@ export function Chat({ id }) {
         <${ChatOptions} options=${conversation.options} onChange=${(options) => change({ options })} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
-      ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
-      <${Messages} messages=${messages} writing=${writing !== null} again=${again} begin=${model && begin} edit=${setEdited} />
+      ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${{ label: "Delete the oldest chats", act: makeSpace }} /></div>`}
+      <${Messages} messages=${messages} writing=${writing !== null} again=${() => again()} fix=${fix} begin=${model && begin} edit=${setEdited} />
       ${edited !== null && html`<p class="hint">You are changing an earlier question. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
       <${Composer}
         early=${updatedAt === 0}
@@ -84,6 +97,22 @@ export function Chat({ id }) {
       />
     </section>
   </div>`;
+}
+
+/** What the chat itself can do about the error of an answer; undefined if nothing. */
+function fixOf({ error, code, param, model } = {}, { models, options, again, edit }) {
+  if (!error) return undefined;
+  const [other] = Object.values(models)
+    .filter((one) => one.model_id !== model && (code !== "no_room" || one.file_bytes < models[model]?.file_bytes))
+    .sort((one, next) => next.file_bytes - one.file_bytes);
+  if (["temperature", "max_tokens"].includes(param) && (options.temperature || options.maxTokens)) {
+    return { label: "Reset the options", act: () => again({ options: { system: options.system } }) };
+  }
+  if (code === "context_length_exceeded") return { label: "Shorten the message", act: edit };
+  if (["no_room", "no_chat_template"].includes(code) && other) {
+    return { label: `Ask ${shortModel(other.model_id)}`, act: () => again({ model: other.model_id }) };
+  }
+  return code === "corrupt_model" || (code === "model_not_found" && !models[model]) ? getAgain(model) : undefined;
 }
 
 function useConversations() {
@@ -123,7 +152,7 @@ function Conversations({ list, current, open, onClose }) {
   </nav>`;
 }
 
-function Messages({ messages, writing, again, begin, edit }) {
+function Messages({ messages, writing, again, fix, begin, edit }) {
   const area = useRef(null);
   const follows = useRef(true);
   const [isAway, setAway] = useState(false);
@@ -148,6 +177,7 @@ function Messages({ messages, writing, again, begin, edit }) {
         message=${message}
         writing=${writing && message === last}
         again=${!writing && message === last && message.role === "assistant" ? again : null}
+        fix=${message === last ? fix : undefined}
         edit=${!writing && message.role === "user" ? () => edit(index) : null}
       />`,
     )}

@@ -3,8 +3,9 @@
 import { keepDraft, readDraft } from "./drafts.js";
 import { readFile, sizeOf } from "./files.js";
 import { bytes } from "./format.js";
-import { html, said, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
+import { Problem } from "./problem.js";
 
 const HAS_KEYBOARD = matchMedia("(hover: hover) and (pointer: fine)").matches;
 const LONG_CHARACTERS = 8000; // a longer pasted text becomes a file: in the field, it would hide the question
@@ -18,8 +19,9 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
   const [first] = useState(() => initial ?? readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   const [files, setFiles] = useState(first.files ?? []);
-  const [problem, setProblem] = useState("");
+  const [problem, setProblem] = useState(null);
   const field = useRef(null);
+  const chooser = useRef(null);
   useEffect(() => {
     if (initial || HAS_KEYBOARD) field.current.focus(); // on a phone, the keyboard would hide the answers
   }, []);
@@ -32,13 +34,13 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
   }, [text]);
 
   const add = async (chosen) => {
-    setProblem("");
+    setProblem(null);
     for (const file of chosen) {
       try {
         const read = await readFile(file);
         setFiles((known) => [...known.filter((one) => one.name !== read.name), read]);
       } catch (error) {
-        setProblem(error.message);
+        setProblem(error);
       }
     }
     field.current?.focus();
@@ -54,7 +56,7 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
     onSend({ content, ...(files.length > 0 && { files }) });
     setText("");
     setFiles([]);
-    setProblem("");
+    setProblem(null);
     field.current.focus();
   };
   useEffect(() => {
@@ -77,9 +79,9 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
     else add(copied);
   };
   return html`<form class=${isOver ? "composer over" : "composer"} onSubmit=${submit}>
-    ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
+    <${Problem} error=${problem} sentence=${problem?.message} fix=${{ label: "Choose another file", act: () => chooser.current.click() }} />
     ${files.length > 0 && html`<ul class="files" aria-label="Files">${files.map((file) => html`<${Added} key=${file.name} file=${file} onRemove=${() => setFiles(files.filter((one) => one !== file))} />`)}</ul>`}
-    <${Choose} disabled=${disabled} onChoose=${add} />
+    <${Choose} input=${chooser} disabled=${disabled} onChoose=${add} />
     <textarea
       ref=${field}
       rows="1"
@@ -117,8 +119,7 @@ function Added({ file, onRemove }) {
   </li>`;
 }
 
-function Choose({ disabled, onChoose }) {
-  const input = useRef(null);
+function Choose({ input, disabled, onChoose }) {
   const onChange = () => {
     onChoose([...input.current.files]);
     input.current.value = ""; // so that the same file can be chosen again

@@ -1,11 +1,12 @@
 // How other machines join, and how programs use this node.
 
 import { AddNode } from "./add_node.js";
+import { call } from "./api.js";
 import { usualModel } from "./chat_options.js";
 import { CLIENTS } from "./clients.js";
 import { Code } from "./code.js";
 import { shortModel } from "./format.js";
-import { html, useState } from "./html.js";
+import { html, useEffect, useState } from "./html.js";
 import { useLive } from "./live.js";
 import { typed } from "./sign_in.js";
 
@@ -21,22 +22,28 @@ function escaped(value, language) {
 const fill = (template, values, language = "settings") =>
   template.replace(/\{(address|model|key|context)\}/g, (_, name) => escaped(String(values[name]), language));
 
-export function Connect() {
+export function Connect({ id }) {
   const { models, instances, keyNeeded } = useLive();
   const ids = Object.keys(models).sort();
   const [chosen, setChosen] = useState("");
   const [client, setClient] = useState(0);
   const [ownKey, setOwnKey] = useState(typed.key);
+  const [contexts, setContexts] = useState({}); // the usable context, by model
+  useEffect(() => {
+    call("GET", "v1/models").then(
+      ({ data }) => setContexts(Object.fromEntries(data.map((one) => [one.id, one.context_length]))),
+      () => {}, // the lines work with the usual one
+    );
+  }, [ids.join()]);
   const model = chosen || usualModel(models, instances) || "llama-3.2-1b";
   const address = new URL(".", location.href).href.replace(/\/$/, "");
-  const loaded = Object.values(instances).find((one) => one.model_id === model);
-  const context = loaded?.placement.context_tokens ?? USUAL_AGENT_CONTEXT;
+  const context = contexts[model] ?? USUAL_AGENT_CONTEXT;
   const key = keyNeeded ? ownKey || "YOUR_API_KEY" : "unused";
   const { language, template, hint } = CLIENTS[client];
   const values = { address, model, key, context };
   return html`<div class="page">
     <h1>Connect</h1>
-    <${AddNode} />
+    <${AddNode} atOnce=${id === "add"} />
     <section>
       <h2>Use it from your program</h2>
       <div class="row">

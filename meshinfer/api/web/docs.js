@@ -2,6 +2,7 @@
 
 import { call } from "./api.js";
 import { html, render } from "./html.js";
+import { Problem } from "./problem.js";
 
 const SHOWN_DEPTH = 5; // schemas may contain themselves
 
@@ -96,5 +97,5 @@ const place = document.getElementById("docs");
 try {
   render(html`<${Docs} api=${await call("GET", "openapi.json")} />`, place);
 } catch (error) {
-  render(html`<p class="notice">${error.message}</p>`, place);
+  render(html`<${Problem} error=${error} retry=${() => location.reload()} />`, place);
 }

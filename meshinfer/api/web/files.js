@@ -4,15 +4,15 @@ const MOST_BYTES = 2_000_000; // the browser's storage for conversations has 5 M
 
 /** `{name, text}` of a dropped, pasted or chosen file. Raises an Error that says why it cannot be read. */
 export async function readFile(file) {
-  if (file.size > MOST_BYTES) throw new Error(`${file.name} is too large: it has ${Math.ceil(file.size / 1e6)} MB, and 2 MB are possible.`);
+  if (file.size > MOST_BYTES) throw new Error(`${file.name} has ${Math.ceil(file.size / 1e6)} MB, and the limit is 2 MB.`);
   let content;
   try {
     content = new Uint8Array(await file.arrayBuffer());
   } catch {
-    throw new Error(`${file.name} cannot be read. Is it a folder?`);
+    throw new Error(`${file.name} is a folder or cannot be read.`);
   }
   const text = decode(content);
-  if (text === null) throw new Error(`${file.name} is not a text file. Models can only read text here: convert it first.`);
+  if (text === null) throw new Error(`${file.name} is not a text file.`);
   return { name: file.name, text };
 }
 

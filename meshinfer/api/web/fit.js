@@ -1,98 +1,78 @@
 // Before a model is loaded: will it fit, where, with how much context, how fast. Refusals come with their numbers.
 
 import { call } from "./api.js";
-import { bytes, count, listed, seconds, speed } from "./format.js";
+import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
-import { Layers } from "./layers.js";
+import { Layers, Pool } from "./layers.js";
 import { nodeName } from "./live.js";
+import { ADD_NODE, Problem, useAction } from "./problem.js";
 
-const USUAL_CONTEXT = 4096; // at most; see Settings.context_tokens
-const CONCURRENCIES = [1, 2, 4, 8, 16];
 const CONTEXTS = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536, 131072];
 
-/** The placements and refusals. If nothing fits, `fits` is the largest smaller context that does, or undefined. */
-async function preview(model, context, concurrency, signal) {
-  const ask = (tokens) => {
-    const wish = { model_id: model, context: tokens, concurrency, replace: true };
-    const wishes = Object.entries(wish).filter(([, value]) => value);
-    return call("GET", `instance/previews?${new URLSearchParams(wishes)}`, undefined, signal);
-  };
-  const answer = await ask(context);
-  if (answer.previews.some((one) => !one.error)) return answer;
-  for (const tokens of CONTEXTS.filter((one) => one < (Number(context) || USUAL_CONTEXT)).reverse()) {
-    if ((await ask(tokens)).previews.some((one) => !one.error)) return { ...answer, fits: tokens };
-  }
-  return answer;
+const given = (wishes) => Object.fromEntries(Object.entries(wishes).filter(([, value]) => value));
+
+/** The placements and refusals. */
+function preview(model, context, signal) {
+  const wishes = given({ model_id: model, context, replace: true });
+  return call("GET", `instance/previews?${new URLSearchParams(wishes)}`, undefined, signal);
 }
 
 /** `canLoad`: the model's files are in the mesh. Otherwise this only shows how it would be. */
 export function Fit({ model, onDone, canLoad = true }) {
-  const [context, setContext] = useState(""); // empty: what a request would reserve
-  const [concurrency, setConcurrency] = useState("");
+  const [context, setContext] = useState(""); // empty: it follows the conversation
   const [answer, setAnswer] = useState({});
   const [chosen, setChosen] = useState(0);
-  const [busy, setBusy] = useState(false);
-  const [problem, setProblem] = useState("");
+  const [attempt, setAttempt] = useState(0);
+  const { run, busy, failure } = useAction();
 
-  const wishes = `${model.model_id} ${context} ${concurrency}`;
+  const wishes = `${model.model_id} ${context}`;
   useEffect(() => {
     const asking = new AbortController();
-    preview(model.model_id, context, concurrency, asking.signal).then(
+    preview(model.model_id, context, asking.signal).then(
       (found) => (setAnswer({ ...found, wishes }), setChosen(0)),
-      (error) => error.name !== "AbortError" && setAnswer({ error: error.message }),
+      (error) => error.name !== "AbortError" && setAnswer({ error }),
     );
     return () => asking.abort();
-  }, [model.model_id, context, concurrency]);
+  }, [model.model_id, context, attempt]);
 
   const plans = (answer.previews ?? []).filter((preview) => !preview.error);
   const refusals = (answer.previews ?? []).filter((preview) => preview.error);
   const plan = plans[chosen];
   const isCurrent = answer.wishes === wishes; // the plans for the last wishes stay visible until the new ones are here
-  const load = async () => {
-    setBusy(true);
-    setProblem("");
-    try {
-      await call("POST", "instance", { placement: plan.placement, replace: true });
-      onDone();
-    } catch (error) {
-      setProblem(error.message);
-      setBusy(false);
-    }
-  };
+  // A posted placement counts as fixed, so the planner's own choice is asked for by its wishes: it may then move as the mesh changes.
+  const wanted = () => (chosen > 0 ? { placement: plan.placement } : given({ model_id: model.model_id, context: Number(context) }));
+  const load = () => run(() => call("POST", "instance", { ...wanted(), replace: true, remember: true }).then(onDone));
+  const automatic = { label: "Choose automatically", act: () => setContext("") };
   const result = () => {
-    if (answer.error) return html`<p class="notice bad" role="alert">${said(answer.error)}</p>`;
+    if (answer.error) {
+      const sentence = answer.error.code === "peer_lost" && !canLoad ? "The hub cannot be reached." : undefined;
+      return html`<${Problem} error=${answer.error} model=${model.model_id} sentence=${sentence} retry=${() => setAttempt(attempt + 1)} />`;
+    }
     if (plan) return html`<${Plan} plan=${plan} />`;
-    if (refusals.length > 0)
-      return html`<${Refusals} refusals=${refusals} fits=${answer.fits} onContext=${setContext} />`;
+    if (refusals.length > 0) return html`<${Refusals} refusals=${refusals} fix=${context ? automatic : ADD_NODE} />`;
     return html`<p class="waiting">Calculating …</p>`;
   };
   return html`<div class="fit">
     <div class="fit-wishes">
-      <div class="row">
-        <${Choice} label="Context per answer" value=${context} options=${CONTEXTS} unit=" tokens" onChange=${setContext} />
-        <${Choice} label="Answers at once" value=${concurrency} options=${CONCURRENCIES} onChange=${setConcurrency} />
-      </div>
+      <label>Context to reserve
+        <select value=${context} onChange=${(event) => setContext(event.target.value)}>
+          <option value="">automatic</option>
+          ${CONTEXTS.map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
+        </select>
+      </label>
       ${plans.length > 1 && html`<${Places} plans=${plans} chosen=${chosen} onChange=${setChosen} name=${model.model_id} />`}
     </div>
     <div class="fit-result">
       ${result()}
+      ${plan && answer.evicts?.length > 0 && html`<p class="hint">This unloads ${listed(answer.evicts.map(shortModel))}.</p>`}
       ${answer.download && html`<${Download} download=${answer.download} />`}
-      ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
+      <${Problem} ...${failure} model=${model.model_id} />
     </div>
     <div class="row">
       ${canLoad && html`<button type="button" class="primary" disabled=${!plan || !isCurrent || busy} onClick=${load}>${busy ? "Loading …" : "Load"}</button>`}
       <button type="button" onClick=${onDone}>Close</button>
     </div>
   </div>`;
-}
-
-function Choice({ label, value, options, unit = "", onChange }) {
-  return html`<label>${label}
-    <select value=${value} onChange=${(event) => onChange(event.target.value)}>
-      <option value="">standard</option>
-      ${options.map((one) => html`<option value=${one}>${one.toLocaleString("en")}${unit}</option>`)}
-    </select>
-  </label>`;
 }
 
 function Places({ plans, chosen, onChange, name }) {
@@ -120,7 +100,6 @@ function Download({ download: { file_bytes: size, seconds: time, bytes_per_secon
 
 function Plan({ plan }) {
   const { prediction } = plan;
-  const { context_tokens: context, concurrency } = plan.placement;
   return html`<div>
     <${Layers} seats=${plan.seats} />
     <ul class="needs">
@@ -128,7 +107,7 @@ function Plan({ plan }) {
     </ul>
     <dl class="facts">
       ${prediction && html`<div><dt>Speed</dt><dd>${speed(prediction.tokens_per_second_alone)}${!prediction.is_measured && html` <small>estimated</small>`}</dd></div>`}
-      <div><dt>Context</dt><dd>${context.toLocaleString("en")} <small>tokens × ${count(concurrency, "answer")}</small></dd></div>
+      <${Pool} placement=${plan.placement} />
     </dl>
     <p class="hint">${said(plan.reason)}</p>
   </div>`;
@@ -145,18 +124,8 @@ function Need({ seat }) {
   </li>`;
 }
 
-/** Why it does not fit, and what would. */
-function Refusals({ refusals: [first, ...others], fits, onContext }) {
-  return html`<div class="notice bad">
-    <p><strong>This does not fit.</strong> ${said(first.error)}</p>
-    ${fits && html`<button type="button" onClick=${() => onContext(String(fits))}>Use ${fits.toLocaleString("en")} tokens of context</button>`}
-    ${!fits && html`<a class="button" href="#/connect">Add a node</a>`}
-    ${
-      others.length > 0 &&
-      html`<details>
-      <summary>${count(others.length, "other placement")} tried</summary>
-      <ul>${others.map((one) => html`<li>${said(one.error)}</li>`)}</ul>
-    </details>`
-    }
-  </div>`;
+function Refusals({ refusals: [first, ...others], fix }) {
+  return html`<${Problem} error=${{ message: first.error }} sentence="This does not fit." fix=${fix} role=${null}>
+    <ul>${others.map((one) => html`<li>${said(one.error)}</li>`)}</ul>
+  <//>`;
 }

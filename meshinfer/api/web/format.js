@@ -54,6 +54,11 @@ export function shortModel(id) {
   return id.slice(id.lastIndexOf("/") + 1);
 }
 
+/** A half-open range of layers as "0–17". */
+export function layerSpan({ start, end }) {
+  return end > start + 1 ? `${start}–${end - 1}` : `${start}`;
+}
+
 /** Half-open ranges as "layer 7" or "layers 0 to 3 and 7". */
 export function layerRanges(ranges) {
   const shown = ranges.map(([start, end]) => (end > start + 1 ? `${start} to ${end - 1}` : `${start}`));

@@ -1,19 +1,37 @@
 // Preact with templates instead of JSX. Values in a template become text nodes or properties, never HTML.
 
 import htm from "./vendor/htm.js";
+import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { h } from "./vendor/preact.js";
 
 export const html = htm.bind(h);
 export { render } from "./vendor/preact.js";
 export { useCallback, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./vendor/hooks.js";
 
+/** `[ref, {width, height}]`: the size of the element that gets `ref`, 0 until it is known. */
+export function useSize() {
+  const element = useRef(null);
+  const [size, setSize] = useState({ width: 0, height: 0 });
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(([{ contentRect }]) => setSize({ width: contentRect.width, height: contentRect.height }));
+    observer.observe(element.current);
+    return () => observer.disconnect();
+  }, []);
+  return [element, size];
+}
+
 /** The names of all nodes that this page has seen. */
 export const nodeNames = new Set();
 
-const OPTIONS = [
+// The page's words for options of the command line, and for terms that only the code needs.
+const WORDING = [
   [/--context (\d+)/g, "$1 tokens of context"],
   [/--context/g, "the context"],
   [/--concurrency/g, "the number of answers at once"],
+  [/\bseat (\d+)/gi, (_, index) => `part ${Number(index) + 1}`],
+  [/\bseat(s?)\b/gi, "model part$1"],
+  [/\binstance [0-9a-f]{8,}\b/gi, "the model"],
+  [/\bepoch(s?)(?: \d+)?\b/gi, "placement$1"],
 ];
 
 /**
@@ -21,10 +39,9 @@ const OPTIONS = [
  * that the page offers as fields. Names keep their letters.
  */
 export function said(sentence) {
-  const text = String(sentence).replace(/^[a-z]+(?=[ ,])/, (word) =>
-    nodeNames.has(word) ? word : word[0].toUpperCase() + word.slice(1),
-  );
-  const parts = text.split("`");
-  const named = (part) => OPTIONS.reduce((before, [option, words]) => before.replace(option, words), part);
-  return parts.length % 2 === 0 ? named(text) : parts.map((part, index) => (index % 2 ? html`<code>${part}</code>` : named(part)));
+  const parts = String(sentence).split("`");
+  const capital = (text) => text.replace(/^[a-z]+(?=[ ,])/, (word) => (nodeNames.has(word) ? word : word[0].toUpperCase() + word.slice(1)));
+  const named = (part) => WORDING.reduce((before, [option, words]) => before.replace(option, words), part);
+  if (parts.length % 2 === 0) return capital(named(String(sentence)));
+  return parts.map((part, index) => (index % 2 ? html`<code>${part}</code>` : index ? named(part) : capital(named(part))));
 }

@@ -1,21 +1,33 @@
-// Which node has which layers of a model, as one bar.
+// Which node has which layers of a model, as one bar, and other facts of a placement.
 
+import { count, layerRanges } from "./format.js";
 import { html } from "./html.js";
 import { nodeColour, nodeName, useLive } from "./live.js";
+
+/** The state of an instance: the tone of its tag, and its words. */
+export const STATES = {
+  placing: ["busy", "reserving memory"],
+  loading: ["busy", "loading"],
+  ready: ["good", "ready"],
+  broken: ["bad", "stopped"],
+};
+
+/** An entry for a list of facts: the KV cache that all answers share. */
+export function Pool({ placement: { context_tokens: context, concurrency } }) {
+  return html`<div><dt>KV cache</dt><dd>${count(context * concurrency, "token")} <small>grows as needed</small></dd></div>`;
+}
 
 /** `seats`: {node_id, start, end} with a half-open range of layers. */
 export function Layers({ seats }) {
   useLive(); // names and colours
-  const range = ({ start, end }) => (end - start === 1 ? `layer ${start}` : `layers ${start} to ${end - 1}`);
   // The nodes of a tensor group have the same layers, each a part of all of them.
   const share = (seat) => (seats.some((other) => other !== seat && other.start === seat.start) ? "part of " : "");
   return html`<ol class="layers" aria-label="Layers by node">
-    ${seats.map(
-      (
-        seat,
-      ) => html`<li key=${`${seat.start} ${seat.node_id}`} class=${nodeColour(seat.node_id)} style=${{ flexGrow: seat.end - seat.start }}>
-        <b>${nodeName(seat.node_id)}</b><span>${share(seat)}${range(seat)}</span>
-      </li>`,
-    )}
+    ${seats.map((seat) => {
+      const [name, layers] = [nodeName(seat.node_id), share(seat) + layerRanges([[seat.start, seat.end]])];
+      return html`<li key=${`${seat.start} ${seat.node_id}`} class=${nodeColour(seat.node_id)} title=${`${name}: ${layers}`} style=${{ flexGrow: seat.end - seat.start }}>
+        <b>${name}</b><span>${layers}</span>
+      </li>`;
+    })}
   </ol>`;
 }

@@ -36,11 +36,18 @@ let clockOffset = 0; // the node's clock minus that of this browser, in seconds
 /** The state, for a component that is drawn again when it changes. */
 export function useLive() {
   const [, redraw] = useState(0);
+  const drawn = state;
   useEffect(() => {
     const listener = () => redraw((count) => count + 1);
     listeners.add(listener);
+    if (state !== drawn) listener(); // an event came between drawing and this effect
     return () => listeners.delete(listener);
   }, []);
+  return state;
+}
+
+/** The state, for code outside of components. */
+export function liveState() {
   return state;
 }
 
@@ -56,6 +63,11 @@ export function nodeName(id) {
 /** The class with the colour of a node. It is the same in every panel, and stays when other nodes leave. */
 export function nodeColour(id) {
   return seen.has(id) ? `node-${seen.get(id).position % COLOURS}` : "node-gone";
+}
+
+/** Like `nodeColour`, for the names that are stored with an answer. */
+export function colourOfName(name) {
+  return nodeColour([...seen.keys()].findLast((id) => seen.get(id).name === name));
 }
 
 /** The ids of `nodes`: this node first, then by name. */

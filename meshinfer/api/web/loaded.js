@@ -3,15 +3,9 @@
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
-import { Layers } from "./layers.js";
+import { Layers, Pool, STATES } from "./layers.js";
 import { nodeName, useLive } from "./live.js";
-
-const STATES = {
-  placing: ["busy", "memory is being reserved"],
-  loading: ["busy", "loading"],
-  ready: ["good", "ready"],
-  broken: ["bad", "stopped"],
-};
+import { Problem, useAction } from "./problem.js";
 
 export function Loaded() {
   const instances = Object.values(useLive().instances);
@@ -32,38 +26,31 @@ function otherChoice(best) {
 /** Why the layers lie where they do, as the planner says it. It is asked when a person wants to know. */
 function Why({ instance }) {
   const [reason, setReason] = useState("");
-  const ask = async (event) => {
-    if (!event.currentTarget.open) return;
+  const { run, failure } = useAction();
+  const ask = async () => {
     const { context_tokens: context, concurrency } = instance.placement;
     const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency });
-    try {
-      const [best] = (await call("GET", `instance/previews?${query}`)).previews;
-      setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
-    } catch (error) {
-      setReason(error.message);
-    }
+    const [best] = (await call("GET", `instance/previews?${query}`)).previews;
+    setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
   };
-  return html`<details onToggle=${ask}><summary>Why there?</summary><p class="hint">${reason ? said(reason) : "Asking the planner …"}</p></details>`;
+  return html`<details onToggle=${(event) => event.currentTarget.open && run(ask)}>
+    <summary>Why there?</summary>
+    ${failure ? html`<${Problem} ...${failure} />` : html`<p class="hint">${reason ? said(reason) : "Asking the planner …"}</p>`}
+  </details>`;
 }
 
 function Instance({ instance }) {
-  const [busy, setBusy] = useState(false);
-  const [problem, setProblem] = useState("");
+  const unloading = useAction();
+  const loading = useAction();
   const sum = (field) => instance.seats.reduce((total, seat) => total + (seat[field] ?? 0), 0);
   const sessions = Math.max(...instance.seats.map((seat) => seat.sessions ?? 0));
   const [tone, words] = STATES[instance.state];
-  const { context_tokens: context, concurrency } = instance.placement;
-  const unload = async () => {
+  const unload = () => {
     if (sessions > 0 && !confirm(`${count(sessions, "answer")} will end with an error. Unload anyway?`)) return;
-    setBusy(true);
-    setProblem("");
-    try {
-      await call("DELETE", `instance/${instance.instance_id}`);
-    } catch (error) {
-      setProblem(error.message);
-    }
-    setBusy(false);
+    unloading.run(() => call("DELETE", `instance/${instance.instance_id}`));
   };
+  const model = instance.model_id;
+  const reload = { label: "Load it again", act: () => loading.run(() => call("POST", "instance", { model_id: model, replace: true })) };
   return html`<li class="card instance">
     <div class="row">
       <h3 class="grow">${shortModel(instance.model_id)}</h3>
@@ -73,12 +60,12 @@ function Instance({ instance }) {
     <${Layers} seats=${instance.seats} />
     <dl class="facts">
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>
-      <div><dt>Context</dt><dd>${context.toLocaleString("en")} <small>tokens × ${concurrency}</small></dd></div>
+      <${Pool} placement=${instance.placement} />
       <div><dt>Running answers</dt><dd>${sessions}</dd></div>
     </dl>
     <${Why} instance=${instance} />
-    ${instance.error && html`<p class="notice bad">${said(instance.error)}</p>`}
-    ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
-    <div class="row actions"><button type="button" disabled=${busy} onClick=${unload}>${busy ? "Unloading …" : "Unload"}</button></div>
+    ${instance.error && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}
+    <${Problem} ...${unloading.failure ?? loading.failure} model=${model} />
+    <div class="row actions"><button type="button" disabled=${unloading.busy} onClick=${unload}>${unloading.busy ? "Unloading …" : "Unload"}</button></div>
   </li>`;
 }

@@ -5,6 +5,8 @@ import { call } from "./api.js";
 import { layerRanges, shortModel } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
+import { Problem } from "./problem.js";
+import { getAgain } from "./pulls.js";
 
 export function Losses() {
   const { nodes, models, instances } = useLive();
@@ -29,18 +31,14 @@ export function Losses() {
       .filter((one) => !loss.models.includes(one.model_id))
       .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}`),
   ]);
-  const missing = Object.entries(lost).map(
-    ([model, ranges]) =>
-      `No live node has ${layerRanges(ranges)} of ${shortModel(model)}. \`meshinfer status\` says what to do.`,
-  );
-  return html`<${Lines} title="Missing layers" lines=${missing} />
-    <${Lines} title="If a node is lost" lines=${Object.keys(nodes).length > 1 ? lines : []} />`;
-}
-
-function Lines({ title, lines }) {
-  if (lines.length === 0) return null;
-  return html`<section>
-    <h2>${title}</h2>
-    <ul>${lines.map((line) => html`<li key=${line}>${said(line)}</li>`)}</ul>
-  </section>`;
+  const missing = Object.entries(lost).map(([model, ranges]) => {
+    const sentence = `No live node has ${layerRanges(ranges)} of ${shortModel(model)}.`;
+    return html`<${Problem} key=${model} error=${{ message: "Start the laptop that had them, or get the model again." }} sentence=${sentence} fix=${getAgain(model, true)} role=${null} />`;
+  });
+  return html`${missing}
+    ${
+      Object.keys(nodes).length > 1 &&
+      lines.length > 0 &&
+      html`<section><h2>If a node is lost</h2><ul>${lines.map((line) => html`<li key=${line}>${said(line)}</li>`)}</ul></section>`
+    }`;
 }

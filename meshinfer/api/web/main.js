@@ -10,6 +10,7 @@ import { Icon } from "./icons.js";
 import { reconnect, start, useLive } from "./live.js";
 import { Mesh } from "./mesh.js";
 import { Models } from "./models.js";
+import { Problem } from "./problem.js";
 import { SignIn, signInByLink, signOut } from "./sign_in.js";
 
 const PANELS = {
@@ -90,10 +91,8 @@ function Connection() {
   }, [connection]);
   if (connection !== "lost") return null;
   const age = updatedAt ? ` What you see is from ${ago(updatedAt / 1000)}.` : "";
-  return html`<p class="notice bad" role="alert">
-    This node does not answer. Is <code>meshinfer up</code> still running, and this device in the same network?${age}
-    ${" "}Trying again …
-  </p>`;
+  const message = `Is \`meshinfer up\` still running, and this device in the same network?${age} The page keeps trying.`;
+  return html`<${Problem} error=${{ message }} sentence="This node does not answer." fix=${{ label: "Reconnect", act: reconnect }} />`;
 }
 
 const THEMES = { "": "as the system", light: "light", dark: "dark" };

@@ -1,10 +1,12 @@
 // The nodes and links: as a picture, as a table, and what has changed.
 
-import { ago, bandwidth, bytes, percent, seconds } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
+import { ago, bandwidth, bytes, count, percent, seconds } from "./format.js";
+import { html, useEffect, useState } from "./html.js";
+import { Icon } from "./icons.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { Losses } from "./losses.js";
 import { Picture } from "./picture.js";
+import { Problem } from "./problem.js";
 import { Warnings } from "./warnings.js";
 
 const AWAY = {
@@ -15,11 +17,22 @@ const AWAY = {
 };
 
 export function Mesh() {
-  const { nodes, links, instances, members, news, nodeId, version } = useLive();
-  return html`<div class="page">
-    <h1>Mesh</h1>
-    <${Picture} nodes=${nodes} links=${links} instances=${instances} members=${members} own=${nodeId} />
+  const { nodes, instances, news, nodeId, version, warnings } = useLive();
+  const cards = Object.values(nodes);
+  const memory = cards.reduce((sum, node) => sum + node.memory_bytes, 0);
+  const troubles = Object.keys(warnings).length + cards.filter((node) => node.warning || node.version !== nodes[nodeId]?.version).length;
+  const toDetails = () => document.getElementById("mesh-details").scrollIntoView();
+  return html`<div class="stage">
+    <header class="row">
+      <h1>Mesh</h1>
+      <span class="hint grow">${cards.length > 0 && `${bytes(memory)} of memory`}</span>
+      <button type="button" class="quiet" onClick=${toDetails}>${troubles > 0 ? html`<span class="tag bad">${count(troubles, "warning")}</span>` : "Details"}<${Icon} name="down" /></button>
+    </header>
+    <${Picture} />
+  </div>
+  <div class="page" id="mesh-details">
     <${Warnings} />
+    ${inOrder(nodes).map((id) => html`<${Troubles} key=${id} node=${nodes[id]} own=${nodes[nodeId]} />`)}
     <${Away} />
     <section>
       <h2>Nodes</h2>
@@ -31,10 +44,7 @@ export function Mesh() {
               .map((id) => [id, nodes[id]])
               .map(
                 ([id, node]) => html`<tr key=${id}>
-                <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}
-                  ${node.version !== nodes[nodeId]?.version && html`<p class="notice bad">Has another version (${node.version}). All nodes need the same one: update it.</p>`}
-                  ${node.warning && html`<p class="notice bad">${said(node.warning)}</p>`}
-                </th>
+                <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}</th>
                 <td data-label="Computes on">${node.accelerator}</td>
                 <td data-label="Memory free">${bytes(node.memory_free_bytes)} <small>of ${bytes(node.memory_bytes)}</small></td>
                 <td data-label="Other load">${percent(node.load)}</td>
@@ -52,8 +62,15 @@ export function Mesh() {
       ${news.length === 0 && html`<p class="empty">Nothing since you opened this page.</p>`}
       <ol class="news" aria-live="polite">${news.map((one) => html`<li key=${one.at + one.text}><time>${new Date(one.at * 1000).toLocaleTimeString()}</time>${one.text}</li>`)}</ol>
     </section>
-    <p class="hint">meshinfer ${version}, node ${nodeId}</p>
+    <p class="hint">meshinfer ${version}</p>
   </div>`;
+}
+
+function Troubles({ node, own }) {
+  const update = `It has version ${node.version}, and this node ${own?.version}. Run \`meshinfer share\` on the newer one, and the line that it prints on the other.`;
+  return html`
+    ${node.warning && html`<${Problem} error=${{ message: `${node.name}: ${node.warning}` }} role=${null} />`}
+    ${node.version !== own?.version && html`<${Problem} error=${{ message: update }} sentence=${`${node.name} runs another version of meshinfer.`} role=${null} />`}`;
 }
 
 /** The layers of all models on one node, in words. */
@@ -94,7 +111,8 @@ function Away() {
       ${blocked.map(
         ([id, link]) => html`<li class="card" key=${id}>
           <h3>${nodeName(link.target)} <span class="tag busy">half reachable</span></h3>
-          <p>${nodeName(link.source)} reaches its agent but not its runners. Its firewall has to allow incoming TCP connections to meshinfer's port.</p>
+          <${Problem} role=${null} sentence=${`A firewall on ${nodeName(link.target)} seems to block ${nodeName(link.source)}.`}
+            error=${{ message: "It has to allow incoming TCP connections to meshinfer's port." }} />
         </li>`,
       )}
     </ul>
@@ -115,7 +133,7 @@ function Links() {
               <td>${nodeName(link.source)}</td><td>${nodeName(link.target)}</td>
               <td>${seconds((link.latency_us * 2) / 1e6)}</td>
               <td>${link.bandwidth_gbps ? bandwidth(link.bandwidth_gbps) : "not measured yet"}</td>
-              <td>${link.blocked ? html`<span class="tag bad">runners cannot be reached: check its firewall</span>` : percent(link.loss)}</td>
+              <td>${link.blocked ? html`<span class="tag bad">blocked: check its firewall</span>` : percent(link.loss)}</td>
             </tr>`,
           )}</tbody>
         </table>

@@ -4,14 +4,17 @@ import { PHASES } from "./answer.js";
 import { Copy } from "./copy.js";
 import { sizeOf } from "./files.js";
 import { bytes, count, listed, percent, seconds, shortModel, speed } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
+import { html, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { lostNodes, nodeName, useLive } from "./live.js";
+import { Problem, retries } from "./problem.js";
+import { Route } from "./route.js";
 
 const LONG_CHARACTERS = 1200;
 const LONG_LINES = 16;
 
-export function Message({ message, writing, again, edit }) {
+/** `again`, `edit` and `fix` are given where they are possible. `fix` is that of the message's error, if the chat knows one. */
+export function Message({ message, writing, again, edit, fix }) {
   if (message.role === "user") {
     return html`<article class="message user" aria-label="You">
       ${edit && html`<button class="quiet" type="button" aria-label="Change this question" title="Change this question" onClick=${edit}><${Icon} name="edit" /></button>`}
@@ -21,7 +24,9 @@ export function Message({ message, writing, again, edit }) {
       </div>
     </article>`;
   }
+  const failure = message.error && !writing && { message: message.error, code: message.code };
   return html`<article class="message assistant" aria-label=${`Answer of ${shortModel(message.model)}`}>
+    ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}.</p>`}
     ${message.reasoning && html`<${Reasoning} message=${message} writing=${writing} />`}
     ${message.content && html`<${Formatted} text=${message.content} />`}
     ${writing && (message.phase || !(message.content || message.reasoning)) && html`<${Waiting} message=${message} />`}
@@ -31,18 +36,12 @@ export function Message({ message, writing, again, edit }) {
     )}
     ${message.unfinished && !writing && html`<p class="event">This answer is not complete. The page was closed, or another tab is still writing it.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
-    ${
-      message.error &&
-      !writing &&
-      html`<p class="notice bad" role="alert">
-      ${said(message.error)}
-      ${["no_room", "context_length_exceeded"].includes(message.code) && html`<br /><a href="#/models">Choose how much context to reserve</a>`}
-    </p>`
-    }
+    ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${fix} retry=${again} />`}
+    <${Route} message=${message} />
     <footer>
       <${Figures} message=${message} />
       ${!writing && message.content && html`<${Copy} text=${message.content} />`}
-      ${again && html`<button class="quiet" type="button" onClick=${again}><${Icon} name="retry" />Try again</button>`}
+      ${again && !(failure && retries(failure, fix)) && html`<button class="quiet" type="button" onClick=${again}><${Icon} name="retry" />Try again</button>`}
     </footer>
   </article>`;
 }

@@ -1,33 +1,38 @@
 // The models: those that are loaded, those that are here, and those that this node can get.
 
 import { call } from "./api.js";
+import { Catalogue } from "./catalogue.js";
+import { chatWith } from "./chat.js";
 import { Fit } from "./fit.js";
 import { bytes, shortModel } from "./format.js";
-import { html, said, useState } from "./html.js";
+import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive } from "./live.js";
 import { Loaded } from "./loaded.js";
-import { Available, Pull } from "./pulls.js";
+import { Problem, useAction } from "./problem.js";
+import { Pull } from "./pulls.js";
 
 export function Models() {
   const { models } = useLive();
   const held = Object.values(models).sort((one, other) => one.model_id.localeCompare(other.model_id));
   return html`<div class="page">
     <h1>Models</h1>
-    <${Loaded} />
-    <section>
-      <h2>On this mesh</h2>
-      ${held.length === 0 && html`<p class="empty">No node has a model yet.</p>`}
-      <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} />`)}</ul>
-    </section>
-    <${Available} />
+    ${
+      held.length > 0 &&
+      html`<${Loaded} />
+      <section>
+        <h2>On this mesh</h2>
+        <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} />`)}</ul>
+      </section>`
+    }
+    <${Catalogue} />
   </div>`;
 }
 
 function Held({ model }) {
   const { nodeId } = useLive();
   const [open, setOpen] = useState(false);
-  const [problem, setProblem] = useState("");
+  const { run, failure } = useAction();
   const isLoaded = model.instance_state !== "";
   const holders = [...new Set([...model.node_ids, ...Object.keys(model.part_bytes)])];
   const isHere = holders.includes(nodeId);
@@ -35,9 +40,8 @@ function Held({ model }) {
   const remove = () => {
     const last = model.node_ids.some((id) => id !== nodeId && !part(id)) ? "" : " No other node has the whole model.";
     if (!confirm(`Delete the files of ${shortModel(model.model_id)} from this node?${last}`)) return;
-    setProblem("");
     const path = model.model_id.split("/").map(encodeURIComponent).join("/");
-    call("DELETE", `models/${path}`).catch((error) => setProblem(error.message));
+    run(() => call("DELETE", `models/${path}`));
   };
   return html`<li class="card model">
     <div class="row">
@@ -52,12 +56,12 @@ function Held({ model }) {
       ${holders.map((id) => html`<span class="tag" key=${id}>${nodeName(id)}${id === nodeId && " (this node)"}${part(id)}</span>`)}
     </p>
     <div class="row actions">
-      ${isLoaded && html`<a class="button" href="#/chat">Chat</a>`}
+      <a class="button" href=${chatWith(model.model_id)}><${Icon} name="chat" />Chat</a>
       <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>${isLoaded ? "Change …" : "Load …"}</button>
       ${(!isHere || part(nodeId)) && html`<${Pull} model=${model.model_id} label="Copy to this node" />`}
       ${isHere && html`<button type="button" class="quiet" aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>`}
     </div>
-    ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
+    <${Problem} ...${failure} model=${model.model_id} />
     ${open && html`<${Fit} model=${model} onDone=${() => setOpen(false)} />`}
   </li>`;
 }

@@ -1,99 +1,139 @@
-// The mesh as a drawing: nodes with their memory, links with delay and bandwidth, and the path that answers take.
+// The mesh as a picture: laptops with their layers of each model, the links between them, and what travels on those now.
 
-import { bandwidth, bytes, seconds, shortModel } from "./format.js";
-import { html, useEffect, useRef, useState } from "./html.js";
-import { inOrder, nodeColour } from "./live.js";
+import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed } from "./format.js";
+import { html, useState, useSize } from "./html.js";
+import { Icon } from "./icons.js";
+import { Layers, STATES } from "./layers.js";
+import { arrange, between } from "./layout.js";
+import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
+import { activityOf, hopsOf } from "./traffic.js";
 
-const BOX = { width: 188, height: 84 };
-const NARROW = 620; // below this, nodes stand in one column
-const AROUND = 10; // more nodes do not fit around an ellipse: they stand in rows, with only the links in use
-const LABELLED_NODES = 5; // with more, the labels of all links would cover each other
+const MOST_MODELS = 3; // on one laptop's screen
+const LOST_SECONDS = 600; // for which a lost laptop keeps its place
+const MOST_LINKED = 6; // with more nodes, unused links would hide the used ones
+const INVITED = "invited"; // the place for a second laptop
 
-export function Picture({ nodes, links, instances: byId, own }) {
-  const instances = Object.values(byId);
-  const frame = useRef(null);
-  const [width, setWidth] = useState(0);
-  useEffect(() => {
-    const observer = new ResizeObserver(([entry]) => setWidth(entry.contentRect.width));
-    observer.observe(frame.current);
-    return () => observer.disconnect();
-  }, []);
-  const ids = inOrder(nodes);
-  const { places, height } = arrange(ids.length, width);
-  const at = Object.fromEntries(ids.map((id, index) => [id, places[index]]));
-  const used = hops(instances);
-  const busy = hops(instances.filter(({ seats }) => seats.some((seat) => seat.sessions > 0)));
-  // In a column, labels of links that pass a node would cover it.
-  const hasSpace = ({ a, b }) => width >= NARROW || Math.abs(ids.indexOf(a) - ids.indexOf(b)) === 1;
-  const pairs = joined(links).filter(({ a, b }) => at[a] && at[b] && (ids.length <= AROUND || used.has(key(a, b))));
-  return html`<div class="picture" ref=${frame}>
-    ${
-      width > 0 &&
-      ids.length > 0 &&
-      html`<svg width=${width} height=${height} viewBox=${`0 0 ${width} ${height}`} role="img"
-        aria-label=${`${ids.length} nodes and ${pairs.length} links. The tables below say the same.`}>
-      ${pairs.map((pair) => html`<${Line} key=${pair.a + pair.b} from=${at[pair.a]} to=${at[pair.b]} isUsed=${used.has(key(pair.a, pair.b))} isBusy=${busy.has(key(pair.a, pair.b))} isBroken=${pair.blocked} />`)}
-      ${ids.map((id) => html`<${Node} key=${id} node=${nodes[id]} at=${at[id]} colour=${nodeColour(id)} isOwn=${id === own} seats=${seatsOf(instances, id)} />`)}
-      ${pairs
-        .filter((pair) => hasSpace(pair) && (ids.length <= LABELLED_NODES || used.has(key(pair.a, pair.b))))
-        .map((pair) => html`<${Label} key=${pair.a + pair.b} pair=${pair} from=${at[pair.a]} to=${at[pair.b]} />`)}
-    </svg>`
-    }
+export function Picture() {
+  const live = useLive();
+  const { nodes, members, connection } = live;
+  const [frame, size] = useSize();
+  const [chosen, setChosen] = useState(null); // the instance that is pointed at
+  const instances = Object.values(live.instances).map((one) => ({
+    ...one,
+    activity: connection === "open" ? activityOf(one, live) : { answers: 0 },
+    isDimmed: chosen in live.instances && chosen !== one.instance_id,
+  }));
+  instances.sort((one, other) => other.seats.length - one.seats.length);
+  const lost = Object.keys(members).filter((id) => !nodes[id] && members[id].state === "dead" && members[id].since > nodeTime() - LOST_SECONDS);
+  const present = inOrder(nodes);
+  // From four laptops on, arrows would cross unless neighbours in a pipeline stand side by side.
+  const piped = present.length > 3 ? instances.flatMap((one) => one.seats.map((seat) => seat.node_id)).filter((id) => nodes[id]) : [];
+  const ids = [...new Set([...piped, ...present, ...lost])];
+  if (ids.length === 1) ids.push(INVITED);
+  const rows = Math.min(MOST_MODELS, Math.max(1, ...present.map((id) => heldBy(id, instances).length)));
+  const layout = size.width > 0 && arrange(ids.length, size.width, size.height, 6.2 + 2.9 * rows);
+  const at = layout && Object.fromEntries(ids.map((id, index) => [id, layout.places[index]]));
+  const place = (id) => ({ left: `${at[id].x}px`, top: `${at[id].y}px`, width: `${layout.box.width}px`, height: `${layout.box.height}px` });
+  const laptop = (id) => {
+    if (nodes[id]) return html`<${Laptop} key=${id} id=${id} live=${live} held=${heldBy(id, instances)} style=${place(id)} />`;
+    if (id === INVITED) return html`<a key=${id} class="laptop absent" href="#/connect/add" style=${place(id)}><div class="screen"><${Icon} name="plus" /><b>Add a laptop</b><small>for larger models</small></div></a>`;
+    return html`<div key=${id} class="laptop absent" style=${place(id)}><div class="screen"><b>${nodeName(id)}</b><span class="tag bad">lost</span></div></div>`;
+  };
+  return html`<div class="picture" role="group" aria-label="The laptops and their layers">
+    <div class="floor" style=${{ minHeight: layout.leastHeight ? `${layout.leastHeight}px` : null, fontSize: layout ? `${layout.font}px` : null }}>
+      <div class="measure" ref=${frame} />
+      ${layout && html`<${Wires} live=${live} instances=${instances} at=${at} layout=${layout} />${ids.map(laptop)}`}
+    </div>
+    <ul class="pipelines" aria-label="Loaded models">
+      ${instances.map((one) => html`<${Pipeline} key=${one.instance_id} instance=${one} onChoose=${setChosen} />`)}
+      ${instances.length === 0 && present.length > 0 && html`<li class="card hint">No model is loaded. <a href="#/chat">Ask something</a>, and its layers appear here.</li>`}
+    </ul>
   </div>`;
 }
 
-/** The centre of each node: one column on a narrow screen, else a row of two or an ellipse. */
-export function arrange(count, width) {
-  if (width < NARROW) {
-    const step = BOX.height + 56;
-    const side = Math.max(0, Math.min(60, (width - BOX.width) / 2 - 4));
-    return {
-      places: Array.from({ length: count }, (_, index) => ({
-        x: width / 2 + (count > 2 ? (index % 2 ? side : -side) : 0),
-        y: BOX.height / 2 + 8 + index * step,
-      })),
-      height: count * step - 56 + 16,
-    };
-  }
-  if (count > AROUND) return rows(count, width);
-  if (count === 1) return { places: [{ x: width / 2, y: 70 }], height: 140 };
-  const height = count < 3 ? 150 : count < 4 ? 300 : count < 5 ? 340 : Math.min(620, 300 + count * 26);
-  const [wide, high] = [(width - BOX.width) / 2 - 16, count < 3 ? 0 : (height - BOX.height) / 2 - 8];
-  const limit = Math.min(wide, 150 + count * 70);
-  const start = count < 3 ? Math.PI : -Math.PI / 2;
-  const places = Array.from({ length: count }, (_, index) => {
-    const angle = start + (index * 2 * Math.PI) / count;
-    return { x: width / 2 + limit * Math.cos(angle), y: height / 2 + high * Math.sin(angle) };
-  });
-  return { places, height: Math.max(...places.map((place) => place.y)) + BOX.height / 2 + 8 };
+/** `[instance, seat]` for the layers on one node, busy ones first. */
+function heldBy(id, instances) {
+  const held = instances.flatMap((one) => one.seats.filter((seat) => seat.node_id === id).map((seat) => [one, seat]));
+  return held.length > MOST_MODELS ? held.sort(([one], [other]) => other.activity.answers - one.activity.answers) : held;
 }
 
-function rows(count, width) {
-  const columns = Math.floor(width / (BOX.width + 20));
-  const [across, down] = [width / columns, BOX.height + 28];
-  return {
-    places: Array.from({ length: count }, (_, index) => ({
-      x: across * ((index % columns) + 0.5),
-      y: down * Math.floor(index / columns) + BOX.height / 2 + 8,
-    })),
-    height: down * Math.ceil(count / columns),
-  };
+function Laptop({ id, live, held, style }) {
+  const node = live.nodes[id];
+  const used = node.memory_bytes ? 1 - node.memory_free_bytes / node.memory_bytes : 0;
+  const [transfer] = node.transfers;
+  const trouble = node.leaving ? "leaving" : live.members[id] ? "silent" : node.warning ? "warning" : "";
+  const isBusy = held.some(([one]) => one.activity.answers > 0);
+  const about = transfer
+    ? `↓ ${bytes(transfer.bytes_per_second)}/s · ${shortModel(transfer.model_id)}`
+    : `${held.length > MOST_MODELS ? `${count(held.length, "model")} · ` : ""}${node.accelerator}`;
+  return html`<div class=${`laptop node ${nodeColour(id)} ${isBusy ? "busy" : ""}`} style=${style}>
+    <div class="screen">
+      <div class="title">
+        <b title=${nodeName(id)}>${nodeName(id)}</b>
+        ${trouble ? html`<span class="tag busy">${trouble}</span>` : id === live.nodeId && html`<small>this node</small>`}
+      </div>
+      <small title=${about}>${about}</small>
+      <div class="held">
+        ${held.slice(0, MOST_MODELS).map(([instance, seat]) => html`<${Share} instance=${instance} seat=${seat} />`)}
+        ${held.length === 0 && html`<small>no layers</small>`}
+      </div>
+      <div class="memory"><i style=${{ width: `${used * 100}%` }} /></div>
+      <small>${bytes(node.memory_free_bytes)}<span class="total"> of ${bytes(node.memory_bytes)}</span> free</small>
+    </div>
+  </div>`;
 }
 
-const key = (one, other) => [one, other].sort().join(" ");
+/** All layers of a model as a row of ticks, with those of one laptop in its colour. */
+function Share({ instance, seat }) {
+  const layers = instance.placement.layer_count;
+  const ranks = instance.seats.filter(({ start }) => start === seat.start).length;
+  const span = `${ranks > 1 ? `1/${ranks} of ` : ""}${layerSpan(seat)}`;
+  const part = (number) => `${(100 * number) / layers}%`;
+  return html`<div class=${`share ${instance.isDimmed ? "dimmed" : ""}`} title=${`${shortModel(instance.model_id)}: layers ${span} of ${layers}`}>
+    <div class="title"><span>${shortModel(instance.model_id)}</span><b>${span}</b></div>
+    <div class="ticks" style=${{ "--tick": part(layers > 48 ? 2 : 1) }}>
+      <i style=${{ left: part(seat.start), width: part(seat.end - seat.start) }}><i style=${{ width: `${100 * (seat.progress ?? 0)}%` }} /></i>
+    </div>
+  </div>`;
+}
 
-/** Pairs of nodes between which the tokens of these instances travel. */
-function hops(instances) {
-  const found = new Set();
-  for (const { seats } of instances) {
-    for (const one of seats) {
-      // Ranks of a tensor group all exchange sums, and the first one sends to the next stage.
-      const leads = one === seats.find((seat) => seat.start === one.start);
-      for (const other of seats)
-        if (other.start === one.start || (leads && other.start === one.end)) found.add(key(one.node_id, other.node_id));
-    }
-  }
-  return found;
+/** The links, and on them an arrow for each hop of each model. Dots move on an arrow only while its model computes. */
+function Wires({ live, instances, at, layout }) {
+  const lanes = new Map(); // "from to" → number of arrows
+  const arrows = instances.flatMap((instance) =>
+    hopsOf(instance, instance.activity.isOwn ? live.nodeId : null)
+      .filter(({ from, to, kind }) => at[from] && at[to] && (layout.isRing || kind !== "tokens"))
+      .map((hop) => {
+        const lane = lanes.get(`${hop.from} ${hop.to}`) ?? 0;
+        lanes.set(`${hop.from} ${hop.to}`, lane + 1);
+        return { ...hop, instance, lane };
+      }),
+  );
+  const arrowsOn = ({ a, b }) => Math.max(lanes.get(`${a} ${b}`) ?? 0, lanes.get(`${b} ${a}`) ?? 0);
+  const few = layout.isRing && Object.keys(at).length <= MOST_LINKED;
+  const links = joined(live.links)
+    .filter((link) => at[link.a] && at[link.b] && (few || link.blocked || arrowsOn(link) > 0))
+    .map((link) => ({ ...link, line: between(at[link.a], at[link.b], layout.box) }));
+  const isLabelled = (link) => link.line.length > 130 && (Object.keys(at).length <= 3 || (layout.isRing && arrowsOn(link) > 0));
+  const along = ({ x, y, length, angle }) => ({ left: `${x}px`, top: `${y}px`, width: `${length}px`, rotate: `${angle}rad` });
+  return html`<div class="wires">
+    ${links.map((link) => (link.blocked || arrowsOn(link) === 0) && html`<i key=${link.a + link.b} class=${`link ${link.blocked ? "broken" : ""}`} style=${along(link.line)} />`)}
+    ${arrows.map(
+      ({ from, to, kind, instance, lane }) => html`<i key=${`${from} ${to} ${lane}`}
+        class=${`hop ${kind} ${nodeColour(from)} ${instance.activity.answers ? "busy" : ""} ${instance.isDimmed ? "dimmed" : ""}`}
+        title=${`${shortModel(instance.model_id)}: ${kind} from ${nodeName(from)} to ${nodeName(to)}`}
+        style=${{ ...along(between(at[from], at[to], layout.box, 9 + 14 * lane)), "--beat": `${beat(instance.activity)}s` }}><i /></i>`,
+    )}
+    ${links.filter(isLabelled).map(
+      ({ a, b, rtt, gigabits, line }) => html`<small key=${`label ${a} ${b}`} class="link-label" title="Round trip and bandwidth"
+        style=${{ left: `${line.middle.x}px`, top: `${line.middle.y}px` }}>${seconds(rtt)}${gigabits && html`<br />${bandwidth(gigabits)}`}</small>`,
+    )}
+  </div>`;
+}
+
+/** Seconds from one dot to the next: a token's time, within what the eye follows. In powers of 2, because a change makes dots jump. */
+function beat({ speed: tokensPerSecond }) {
+  return tokensPerSecond ? 2 ** -Math.min(2, Math.max(-1, Math.round(Math.log2(tokensPerSecond)))) : 1;
 }
 
 /** Both directions of a link as one line. */
@@ -110,46 +150,17 @@ function joined(links) {
   return [...pairs.values()];
 }
 
-function seatsOf(instances, id) {
-  return instances.flatMap((one) =>
-    one.seats
-      .filter((seat) => seat.node_id === id)
-      .map((seat) => ({ ...seat, model: one.model_id, ranks: one.seats.filter(({ start }) => start === seat.start).length })),
-  );
-}
-
-function Line({ from, to, isUsed, isBusy, isBroken }) {
-  return html`<line class=${`link ${isUsed ? "used" : ""} ${isBusy ? "busy" : ""} ${isBroken ? "broken" : ""}`} x1=${from.x} y1=${from.y} x2=${to.x} y2=${to.y} />`;
-}
-
-function Label({ pair, from, to }) {
-  const [x, y] = [(from.x + to.x) / 2, (from.y + to.y) / 2];
-  const lines = [seconds(pair.rtt), pair.gigabits && bandwidth(pair.gigabits)].filter(Boolean);
-  const height = 8 + 15 * lines.length;
-  return html`<g class="link-label">
-    <rect x=${x - 42} y=${y - height / 2} width="84" height=${height} rx="8" />
-    ${lines.map((line, index) => html`<text x=${x} y=${y - height / 2 + 15 + 15 * index} text-anchor="middle">${line}</text>`)}
-  </g>`;
-}
-
-function Node({ node, at, colour, isOwn, seats }) {
-  const [left, top] = [at.x - BOX.width / 2, at.y - BOX.height / 2];
-  const inner = BOX.width - 24;
-  const used = node.memory_bytes ? 1 - node.memory_free_bytes / node.memory_bytes : 0;
-  const layers = seats[0]
-    ? `${seats[0].ranks > 1 ? `1/${seats[0].ranks} of` : "layers"} ${seats[0].start}–${seats[0].end - 1}, ${shortModel(seats[0].model)}`
-    : node.accelerator;
-  return html`<g class=${`node ${colour} ${node.leaving ? "leaving" : ""}`} transform=${`translate(${left} ${top})`}>
-    <title>${node.name}: ${layers}</title>
-    <rect class="box" width=${BOX.width} height=${BOX.height} rx="12" />
-    <text class="name" x="12" y="23">${clip(node.name, 15)}${isOwn && html`<tspan class="small" dx="6">this node</tspan>`}</text>
-    <text class="small" x="12" y="41">${clip(layers, 26)}</text>
-    <rect class="memory" x="12" y="52" width=${inner} height="6" rx="3" />
-    <rect class="memory-used" x="12" y="52" width=${inner * used} height="6" rx="3" />
-    <text class="small" x="12" y="73">${bytes(node.memory_free_bytes)} of ${bytes(node.memory_bytes)} free</text>
-  </g>`;
-}
-
-function clip(text, length) {
-  return text.length > length ? `${text.slice(0, length - 1)}…` : text;
+/** One model from its first layer to its last. Pointing at it dims the others. */
+function Pipeline({ instance, onChoose }) {
+  const { answers, isPrefill, speed: tokensPerSecond } = instance.activity;
+  const [tone, state] = STATES[instance.state];
+  const working = isPrefill ? "prefill" : [count(answers, "answer"), tokensPerSecond > 0 && speed(tokensPerSecond)].filter(Boolean).join(" · ");
+  const [choose, leave] = [() => onChoose(instance.instance_id), () => onChoose(null)];
+  return html`<li class="card" tabindex="0" onPointerEnter=${choose} onFocus=${choose} onPointerLeave=${leave} onBlur=${leave}>
+    <div class="title">
+      <b>${shortModel(instance.model_id)}</b>
+      <span class=${`tag ${answers ? "live" : tone}`}>${answers ? working : state}${instance.state === "loading" && ` ${percent(instance.progress)}`}</span>
+    </div>
+    <${Layers} seats=${instance.seats} />
+  </li>`;
 }

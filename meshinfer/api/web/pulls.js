@@ -1,11 +1,11 @@
 // Models that a node is getting: progress, rate, cancel. The node goes on when the page is closed.
 
 import { call } from "./api.js";
-import { Fit } from "./fit.js";
 import { bytes, percent, seconds, shortModel } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
+import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive } from "./live.js";
+import { Problem, useAction } from "./problem.js";
 
 const path = (model) => `pulls/${model.split("/").map(encodeURIComponent).join("/")}`;
 
@@ -23,18 +23,31 @@ function otherTransfers({ nodes, nodeId, pulls }) {
   return found;
 }
 
+/** The models that are on their way to some node, or were paused here. */
+export function unfinishedPulls(live) {
+  return Object.keys({ ...otherTransfers(live), ...live.pulls, ...Object.fromEntries(paused) });
+}
+
+/** `spread`: each node gets only the layers that it would run. Raises ApiError. */
+export function beginPull(model, spread = false) {
+  return call("POST", "models/pull", { model, background: true, spread });
+}
+
+/** The fix for a model whose files are missing or damaged. The panel Models shows how it goes. */
+export function getAgain(model, spread = false) {
+  const show = () => (location.hash = "#/models");
+  return { label: "Get it again", act: () => beginPull(model, spread).then(show, show) };
+}
+
 /** A button that gets a model from another node, or from the hub. While it is on the way, its progress. */
-export function Pull({ model, label }) {
+export function Pull({ model, label, spread }) {
   const live = useLive();
   const pull = live.pulls[model];
-  const [problem, setProblem] = useState("");
-  const act = (method, route, body) => {
-    setProblem("");
-    call(method, route, body).catch((error) => setProblem(error.message));
-  };
+  const { run, failure } = useAction();
+  const act = (method, route) => run(() => call(method, route));
   const begin = () => {
     if (paused.has(model)) paused.set(model, null);
-    act("POST", "models/pull", { model, background: true });
+    run(() => beginPull(model, spread));
   };
   const [, redraw] = useState(0);
   const half = pull ? null : paused.get(model);
@@ -47,20 +60,17 @@ export function Pull({ model, label }) {
     redraw((count) => count + 1);
     act("DELETE", path(model).replace("pulls", "models"));
   };
-  const next = pull ? "Try again" : half ? "Continue" : label;
+  const next = half ? "Continue" : label;
   const others = otherTransfers(live)[model] ?? [];
   return html`
     ${others.map(
       ([id, transfer]) => html`<${Progress} key=${id} node=${nodeName(id)} pull=${transfer}
         onCancel=${() => act("DELETE", `${path(model)}?node=${encodeURIComponent(id)}`)} />`,
     )}
-    ${
-      pull && !pull.failure
-        ? html`<${Progress} pull=${pull} onCancel=${pause} stop="Pause" />`
-        : html`<button type="button" onClick=${begin} aria-label=${`${next} ${shortModel(model)}`}><${Icon} name="download" />${next}</button>`
-    }
+    ${pull && !pull.failure && html`<${Progress} pull=${pull} onCancel=${pause} stop="Pause" />`}
+    ${!pull && html`<button type="button" onClick=${begin} aria-label=${`${next} ${shortModel(model)}`}><${Icon} name="download" />${next}</button>`}
     ${half && html`<button type="button" class="quiet" onClick=${forget}><${Icon} name="trash" />Delete what has arrived</button>`}
-    ${(problem || pull?.failure) && html`<p class="notice bad" role="alert">${said(problem || pull.failure)}</p>`}
+    ${failure ? html`<${Problem} ...${failure} model=${model} />` : pull?.failure && html`<${Failed} pull=${pull} retry=${begin} dismiss=${() => act("DELETE", path(model))} />`}
   `;
 }
 
@@ -77,56 +87,9 @@ function Progress({ pull, node, onCancel, stop = "Cancel" }) {
   </div>`;
 }
 
-function Known({ model }) {
-  const [open, setOpen] = useState(false);
-  const isOnHub = model.model_id.includes("/"); // the sizes of layers can be read there before a download
-  return html`<li class="card model">
-    <div class="row"><h3 class="grow">${model.alias}</h3><span class="figure">${bytes(model.size_bytes)}</span></div>
-    <p class="hint">${model.about}</p>
-    <div class="row">
-      <${Pull} model=${model.model_id} label="Get" />
-      ${isOnHub && html`<button type="button" class="quiet" aria-expanded=${open} onClick=${() => setOpen(!open)}>Will it fit?</button>`}
-    </div>
-    ${open && html`<${Fit} model=${model} canLoad=${false} onDone=${() => setOpen(false)} />`}
-  </li>`;
-}
-
-/** The models that can be pulled by a short name, and a field for all others. */
-export function Available() {
-  const live = useLive();
-  const { models, pulls } = live;
-  const [known, setKnown] = useState([]);
-  const [name, setName] = useState("");
-  const [problem, setProblem] = useState("");
-  useEffect(() => {
-    call("GET", "models").then(
-      (answer) => setKnown(answer.known),
-      () => {},
-    );
-  }, []);
-  const submit = async (event) => {
-    event.preventDefault();
-    setProblem("");
-    try {
-      await call("POST", "models/pull", { model: name.trim(), background: true });
-      setName("");
-    } catch (error) {
-      setProblem(error.message);
-    }
-  };
-  const others = Object.keys({ ...otherTransfers(live), ...pulls, ...Object.fromEntries(paused) }).filter((id) => !models[id] && !known.some((one) => one.model_id === id));
-  return html`<section>
-    <h2>Get a model</h2>
-    <form class="row pull-by-name" onSubmit=${submit}>
-      <label class="grow"><span>Any model of <a href="https://huggingface.co/mlx-community" target="_blank" rel="noopener noreferrer">the hub</a> in mlx-lm's format</span>
-        <input required placeholder="owner/name" value=${name} onInput=${(event) => setName(event.target.value)} />
-      </label>
-      <button><${Icon} name="download" />Get</button>
-    </form>
-    ${problem && html`<p class="notice bad" role="alert">${said(problem)}</p>`}
-    <ul class="cards">
-      ${others.map((id) => html`<li class="card" key=${id}><h3>${shortModel(id)}</h3><${Pull} model=${id} label="Get" /></li>`)}
-      ${known.filter((one) => !models[one.model_id]).map((one) => html`<${Known} key=${one.model_id} model=${one} />`)}
-    </ul>
-  </section>`;
+function Failed({ pull: { model_id: model, failure: message, failure_code: code }, retry, dismiss }) {
+  const isHopeless = ["model_not_found", "bad_input"].includes(code) && !/token|licen[cs]e/i.test(message);
+  const sentence = { peer_lost: `The source of ${shortModel(model)} cannot be reached.`, no_room: `The disk is too full for ${shortModel(model)}.` }[code];
+  const fix = isHopeless ? { label: "Remove from the list", act: dismiss } : { label: "Try again", act: retry };
+  return html`<${Problem} error=${{ message, code }} model=${model} sentence=${sentence} fix=${fix} />`;
 }

@@ -48,7 +48,7 @@ export async function answer(conversation) {
       tell();
     });
   } catch (error) {
-    const reason = controller.signal.aborted ? { stopped: true } : { error: error.message, code: error.code };
+    const reason = controller.signal.aborted ? { stopped: true } : { error: error.message, code: error.code, param: error.body?.error?.param };
     running.message = { ...running.message, ...reason, phase: "" };
   }
   answers.delete(conversation.id);

@@ -1,32 +1,35 @@
 // Signing in, on nodes that have an API key. The key is sent once; after that the browser holds a cookie.
 
 import { call } from "./api.js";
-import { html, said, useState } from "./html.js";
+import { html, useRef, useState } from "./html.js";
 import { reconnect } from "./live.js";
+import { Problem } from "./problem.js";
 
 const LINK = /^#sign-in=(.+)$/;
 
 /** The key that was typed, for the lines on the panel Connect. It stays in this tab's memory; the node never sends it. */
 export const typed = { key: "" };
-let linkProblem = "";
+let linkProblem = null;
 
 /** Use the one-time link that `meshinfer up` prints, if the address is one. */
 export async function signInByLink() {
   const link = location.hash.match(LINK)?.[1];
   if (!link) return;
   history.replaceState(null, "", location.pathname); // so that it is not copied with the address
-  await call("POST", "page/sign-in", { link }).catch((error) => (linkProblem = error.message)); // the form shows it
+  await call("POST", "page/sign-in", { link }).catch((error) => (linkProblem = error)); // the form shows it
 }
 
 export async function signOut() {
   await call("POST", "page/sign-out");
-  typed.key = linkProblem = "";
+  typed.key = "";
+  linkProblem = null;
   reconnect(); // is refused, and the form follows
 }
 
 export function SignIn({ onDone }) {
   const [key, setKey] = useState("");
   const [problem, setProblem] = useState(linkProblem);
+  const field = useRef(null);
   const submit = async (event) => {
     event.preventDefault();
     try {
@@ -34,7 +37,7 @@ export function SignIn({ onDone }) {
       typed.key = key;
       onDone();
     } catch (error) {
-      setProblem(error.message);
+      setProblem(error);
     }
   };
   return html`<main class="sign-in">
@@ -44,10 +47,10 @@ export function SignIn({ onDone }) {
       <p>Its owner has set an API key with <code>--api-key</code>. This browser needs it once.</p>
       <input class="hidden" type="text" autocomplete="username" value="meshinfer" readonly tabindex="-1" aria-hidden="true" />
       <label>API key
-        <input type="password" autocomplete="current-password" required autofocus value=${key}
+        <input ref=${field} type="password" autocomplete="current-password" required autofocus value=${key}
           aria-describedby="sign-in-problem" onInput=${(event) => setKey(event.target.value)} />
       </label>
-      <p id="sign-in-problem" role="alert" class=${problem ? "notice bad" : ""}>${said(problem)}</p>
+      <div id="sign-in-problem"><${Problem} error=${problem} fix=${{ label: "Type the key", act: () => field.current.select() }} /></div>
       <button class="primary">Sign in</button>
     </form>
   </main>`;

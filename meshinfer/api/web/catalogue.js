@@ -1,0 +1,116 @@
+// "Get a model": one search over the catalogue and the models of other programs, each with whether it fits this mesh.
+
+import { call } from "./api.js";
+import { Fit } from "./fit.js";
+import { bytes, count, listed, shortModel } from "./format.js";
+import { html, said, useEffect, useState } from "./html.js";
+import { Icon } from "./icons.js";
+import { nodeName, useLive } from "./live.js";
+import { Problem, useAction } from "./problem.js";
+import { beginPull, Pull, unfinishedPulls } from "./pulls.js";
+
+// The planner needs a model's header for exact figures, and so the internet. These cover a short conversation's KV cache and
+// the activations.
+const MEMORY_PER_FILE_BYTE = 1.1;
+const WORKING_BYTES = 128 * 2 ** 20;
+const HUB_SEARCH = "https://huggingface.co/models?library=mlx&pipeline_tag=text-generation&sort=downloads&search=";
+
+/** `{ids, lacking}`: the fewest nodes that hold files of this size once idle models have made way, and the bytes that all of them lack. */
+function estimateFit(fileBytes, { nodes, nodeId }) {
+  let lacking = fileBytes * MEMORY_PER_FILE_BYTE + WORKING_BYTES;
+  const room = (id) => nodes[id].model_room_bytes;
+  const usable = Object.keys(nodes).filter((id) => !nodes[id].leaving);
+  if (usable.includes(nodeId) && room(nodeId) >= lacking) return { ids: [nodeId], lacking: 0 };
+  const ids = [];
+  for (const id of usable.sort((one, other) => room(other) - room(one))) {
+    if (lacking > 0) ids.push(id);
+    lacking = Math.max(0, lacking - room(id));
+  }
+  return { ids, lacking };
+}
+
+/** Whether each word occurs in the text. `llama3.2:3b` finds `llama-3.2-3b`. */
+function matches(words, text) {
+  const plain = (some) => some.toLowerCase().replace(/[-_.]/g, "");
+  return plain(words).split(/[\s:]+/).every((word) => plain(text).includes(word));
+}
+
+/** Usable models come first, and among them those that need no download. */
+const rank = ({ problem, fit, program }) => (problem || fit.lacking ? 2 : program ? 0 : 1);
+
+export function Catalogue() {
+  const live = useLive();
+  const [known, setKnown] = useState([]);
+  const [found, setFound] = useState([]); // in the stores of other programs
+  const [words, setWords] = useState("");
+  const listing = useAction();
+  const getting = useAction();
+  useEffect(() => {
+    if (live.connection !== "open") return;
+    listing.run(async () => setKnown((await call("GET", "models")).known));
+    call("GET", "models/found").then(
+      (answer) => setFound(answer.found.map((one) => ({ ...one, alias: one.name, about: `already here, in ${one.program}` }))),
+      () => {}, // the catalogue does not depend on it
+    );
+  }, [live.connection]);
+
+  const name = words.trim();
+  const offers = [...found, ...known.filter((one) => !found.some(({ model_id: id }) => id === one.model_id))]
+    .filter((one) => !live.models[one.model_id] && matches(name, `${one.alias} ${one.model_id} ${one.about}`))
+    .map((one) => ({ ...one, fit: estimateFit(one.size_bytes, live) }))
+    .sort((one, other) => rank(one) - rank(other) || one.size_bytes - other.size_bytes);
+  const others = unfinishedPulls(live).filter((id) => !live.models[id] && !offers.some((one) => one.model_id === id));
+  const isName = /^\S+\/\S+$/.test(name) && !offers.some((one) => one.model_id.toLowerCase() === name.toLowerCase());
+  const submit = (event) => {
+    event.preventDefault();
+    if (/^\S+\/\S+$/.test(name)) getting.run(() => beginPull(name).then(() => setWords("")));
+  };
+  const type = (event) => {
+    setWords(event.target.value);
+    getting.clear();
+  };
+  const refused = getting.failure?.error.status < 500 && getting.failure.error.status > 0;
+  return html`<section>
+    <h2>Get a model</h2>
+    <form class="search" role="search" onSubmit=${submit}>
+      <${Icon} name="search" />
+      <input type="search" aria-label="Search models" placeholder="Search, or type owner/name" autocapitalize="off" spellcheck=${false} value=${words} onInput=${type} />
+      ${isName && html`<button class="primary" aria-label=${`Get ${name}`} disabled=${getting.busy}><${Icon} name="download" />Get</button>`}
+    </form>
+    <${Problem} ...${getting.failure} fix=${refused ? { label: "Show all models", act: () => type({ target: { value: "" } }) } : undefined} />
+    <${Problem} ...${listing.failure} />
+    <ul class="offers" aria-label="Models to get">
+      ${others.map((id) => html`<li key=${id}><h3>${shortModel(id)}</h3><div class="row get"><${Pull} model=${id} label="Get" /></div></li>`)}
+      ${offers.map((one) => html`<${Offer} key=${one.model_id} model=${one} live=${live} />`)}
+    </ul>
+    <p class="hint">
+      ${name && !isName && offers.length === 0 ? "Nothing in the list has this name. " : "What fits is estimated from the size. "}
+      <a href=${HUB_SEARCH + encodeURIComponent(name)} target="_blank" rel="noopener noreferrer">Search Hugging Face</a>${" "}
+      for more, and paste a model's name or address above.
+    </p>
+  </section>`;
+}
+
+function Offer({ model, live }) {
+  const [open, setOpen] = useState(false);
+  const { ids, lacking } = model.fit;
+  const where = ids.length > 3 ? count(ids.length, "laptop") : listed(ids.map(nodeName));
+  const isOnHub = !model.program && model.model_id.includes("/"); // the sizes of layers can be read there before a download
+  // A disk that cannot take the whole model may still take this node's layers.
+  const spread = ids.length > 1 && (live.nodes[live.nodeId]?.disk_free_bytes ?? Infinity) < model.size_bytes;
+  if (model.problem) {
+    return html`<li class="unusable">
+      <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint">${model.about}</p></div>
+      <details class="hint"><summary>Cannot run here</summary>${said(model.problem)}</details>
+    </li>`;
+  }
+  return html`<li class=${lacking ? "unusable" : null}>
+    <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint">${model.about}</p></div>
+    <span class=${`tag ${lacking ? "" : "good"}`}>${lacking ? `Needs ${bytes(lacking)} more memory` : `Fits ${ids.length > 1 ? "across" : "on"} ${where}`}</span>
+    <div class="row get">
+      ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}
+      <${Pull} model=${model.model_id} label=${model.program ? "Use" : "Get"} spread=${spread} />
+    </div>
+    ${open && html`<${Fit} model=${model} canLoad=${false} onDone=${() => setOpen(false)} />`}
+  </li>`;
+}

@@ -1,0 +1,37 @@
+// Which laptops computed an answer. Names are stored with the answer, so they outlast the nodes.
+
+import { layerSpan, listed } from "./format.js";
+import { html } from "./html.js";
+import { colourOfName, liveState, nodeName } from "./live.js";
+
+/** `[{name, layers}]` of the model's pipeline as it is now. null if it is not ready, or if replicas leave that open. */
+export function currentRoute(model) {
+  const [instance, replica] = Object.values(liveState().instances).filter((one) => one.model_id === model);
+  if (instance?.state !== "ready" || replica) return null;
+  return instance.seats.map((seat) => ({ name: nodeName(seat.node_id), layers: layerSpan(seat) }));
+}
+
+/** The route whose `names` the node reports at the end of an answer. They are certain; the live state only adds the layers. */
+export function finalRoute(model, names) {
+  const known = currentRoute(model);
+  return JSON.stringify(known?.map(({ name }) => name)) === JSON.stringify(names) ? known : names.map((name) => ({ name }));
+}
+
+/** The changes of an answer that is now computed on `route`. Laptops that have dropped out move to `earlier`. */
+export function rerouted(answer, route) {
+  if (!route) return {};
+  const before = new Set([...(answer.earlier ?? []), ...(answer.route ?? []).map(({ name }) => name)]);
+  return { route, earlier: [...before].filter((name) => !route.some((stop) => stop.name === name)) };
+}
+
+export function Route({ message: { route, earlier = [] } }) {
+  if (!route?.length) return null;
+  return html`<div class="route" role="group" aria-label="Computed by">
+    <span>Computed by</span>
+    ${route.map(
+      ({ name, layers }, index) => html`${index > 0 && html`<span aria-hidden="true">${layers && layers === route[index - 1].layers ? "+" : "→"}</span>`}
+        <span class=${`tag ${colourOfName(name)}`} title=${layers && `Layers ${layers}`}><i class="swatch" /><bdi>${name}</bdi>${layers && html` <small>${layers}</small>`}</span>`,
+    )}
+    ${earlier.length > 0 && html`<span>and at first by ${listed(earlier)}</span>`}
+  </div>`;
+}
