@@ -35,6 +35,8 @@ CONNECT_SECONDS = 4.0
 """Linux reports an absent host after 3 s."""
 ABSENT_SECONDS = 2.0
 """A later EHOSTUNREACH means that address resolution failed, so the packet had passed this machine's firewall."""
+RESET_SECONDS = 0.5
+"""An earlier ECONNREFUSED is a peer's reset. Linux reports a local reject rule only at the first retransmission, after 1 s."""
 PEERS_TRIED = 4
 REFUSED = "this machine refuses meshinfer the local network"
 """The beginning of each warning."""
@@ -65,7 +67,7 @@ def _is_refused(host: str, port: int, interface: ipaddress.IPv4Address | None = 
     return False
 
 
-async def _refuses_peer(address: str) -> bool:
+async def _refuses_peer(address: str, *, multicast: bool) -> bool:
     host, port = parse_address(address)
     if not _is_refused(host, port):
         return False
@@ -74,7 +76,11 @@ async def _refuses_peer(address: str) -> bool:
         try:
             await probe.connect((host, port))
         except OSError as error:
-            return error.errno != errno.EHOSTUNREACH or trio.current_time() < began + ABSENT_SECONDS
+            seconds = trio.current_time() - began
+            is_absent = error.errno == errno.EHOSTUNREACH and seconds > ABSENT_SECONDS
+            # A kill switch may send resets, too, but it also refuses multicast.
+            has_answered = error.errno == errno.ECONNREFUSED and seconds < RESET_SECONDS and not multicast
+            return not (is_absent or has_answered)
         return False
     return True
 
@@ -96,7 +102,7 @@ async def is_refused(peers: Sequence[str], *, multicast: bool, platform: str = s
     verdicts: list[bool] = []
 
     async def judge(address: str) -> None:
-        verdicts.append(await _refuses_peer(address))
+        verdicts.append(await _refuses_peer(address, multicast=multicast))
 
     async with trio.open_nursery() as nursery:
         for address in peers[:PEERS_TRIED]:

@@ -48,7 +48,9 @@ def probe_of(node: SimNode, model: ModelCard, home: Path) -> SpeedProbe:
 
     def running():
         placements = {(each.instance_id, each.epoch): each.placement for each in this_node.instances()}
-        beats = ((key, beat, placements.get((key.instance_id, key.epoch))) for key, beat in runners.heartbeats().items())
+        beats = (
+            (key, beat, placements.get((key.instance_id, key.epoch))) for key, beat in runners.heartbeats().items()
+        )
         return {key: (beat, placement, model) for key, beat, placement in beats if placement}
 
     ports = ProbePorts(

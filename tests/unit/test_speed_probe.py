@@ -429,14 +429,14 @@ def published_slowness(node: Node, base: NodeSpeed = SPEED) -> float:
 
 
 @pytest.fixture
-async def measured(node: Node, nursery: trio.Nursery, autojump_clock) -> Node:
+async def measured(node: Node, nursery: trio.Nursery) -> Node:
     node.own_card = lambda: node_card("a")
     nursery.start_soon(node.probe().run)
     await trio.sleep(11)
     return node
 
 
-async def test_the_card_follows_throttling_both_ways_within_seconds(measured: Node) -> None:
+async def test_the_card_follows_throttling_both_ways_within_seconds(measured: Node, autojump_clock) -> None:
     await step_for(measured, 600, 1)
     await step_for(measured, 6, 30)
     assert published_slowness(measured) == pytest.approx(30, rel=0.05)
@@ -444,13 +444,13 @@ async def test_the_card_follows_throttling_both_ways_within_seconds(measured: No
     assert published_slowness(measured) == pytest.approx(1)
 
 
-async def test_one_stall_is_no_throttling(measured: Node) -> None:
+async def test_one_stall_is_no_throttling(measured: Node, autojump_clock) -> None:
     await step_for(measured, 10, 1)
     await step_for(measured, LOOK_SECONDS, 100)
     assert published_slowness(measured) == pytest.approx(1)
 
 
-async def test_several_sessions_explain_only_their_share(measured: Node) -> None:
+async def test_several_sessions_explain_only_their_share(measured: Node, autojump_clock) -> None:
     await step_for(measured, 10, 4, sessions=4)
     assert published_slowness(measured) == pytest.approx(1)
     await step_for(measured, 10, 40, sessions=4)
@@ -466,7 +466,7 @@ async def test_announced_load_is_no_throttling(node: Node, nursery: trio.Nursery
     assert published_slowness(node) == pytest.approx(1)
 
 
-async def test_a_throttled_node_without_layers_is_measured_again(measured: Node) -> None:
+async def test_a_throttled_node_without_layers_is_measured_again(measured: Node, autojump_clock) -> None:
     await step_for(measured, 10, 10)
     measured.busy, measured.running, measured.speed = False, {}, SPEED.slower(1.5)
     await trio.sleep(KEPT_SECONDS[0] - 10)

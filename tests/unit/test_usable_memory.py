@@ -28,7 +28,9 @@ def _without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 class Machine:
     """A machine of 32 GiB, whose agent has started with `usable` and a reserve of a half."""
 
-    def __init__(self, nursery: trio.Nursery, usable: int = 4 * GIB, device: int | None = None, **settings: Any) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, usable: int = 4 * GIB, device: int | None = None, **settings: Any
+    ) -> None:
         self.available, self.held = 2 * usable, 0
         self.card = node_card("a", usable, memory_total_bytes=32 * GIB)
         self.announced: list[int] = []
