@@ -44,6 +44,11 @@ def test_sentencepiece_neither_adds_nor_loses_a_space_at_the_cursor(tmp_path: Pa
     assert [answer.push(token).text for token in tokens] == [" a", ""]
 
 
+def test_stop_ids_may_be_written_as_floats_or_text(tmp_path: Path):
+    (write_tiny_text(tmp_path) / "generation_config.json").write_text('{"eos_token_id": [2.0, "3", 4.5, true, -1]}')
+    assert TextModel.load(tmp_path).stop_token_ids == (2, 3, tiny_tokenizer().token_to_id("<|im_end|>"))
+
+
 def test_other_models_cannot_fill_in(tmp_path: Path):
     assert not model_with(tmp_path, tiny_tokenizer(), ("<PRE>",)).infill_stop_ids
     assert not can_infill(tmp_path)

@@ -342,7 +342,9 @@ def _stop_ids(
         ids += value if isinstance(value, list) else [value]
     if "eos_token" in names:
         ids.append(tokenizer.token_to_id(names["eos_token"]))
-    return list(dict.fromkeys(value for value in ids if type(value) is int and 0 <= value < 2**31))
+    texts = [str(value).removesuffix(".0") for value in ids]  # some tools write 2.0 or "2"
+    numbers = [int(text) for text in texts if text.isdecimal() and len(text) < 10]
+    return list(dict.fromkeys(numbers))
 
 
 def _usual_sampling(generation_config: Mapping[str, Any]) -> dict[str, float]:
