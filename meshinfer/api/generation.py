@@ -40,9 +40,6 @@ from meshinfer.wire.records import Sampling
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0
 
-PREPARE_SECONDS = 600.0
-"""Time limit for everything before the sessions. A tokenizer of 34 MB takes five minutes over a link of 1 Mbit/s."""
-
 MAX_SESSIONS_OF_REQUEST = 8
 """Number of answers of one request that are generated at the same time; the others follow. With more, other requests
 wait longer for this node."""
@@ -134,9 +131,10 @@ class Generation:
         return "complete"
 
     async def _prepare_in_time(self) -> PreparedSessions:
-        with trio.move_on_after(PREPARE_SECONDS):
+        seconds = self._settings.request_stall_seconds
+        with trio.move_on_after(seconds or math.inf):
             return await self._prepare()
-        raise DeadlineExceeded(f"the prompt was not tokenised within {PREPARE_SECONDS:.0f} s", do="try again")
+        raise DeadlineExceeded(f"the prompt was not tokenised within {seconds:.0f} s", do="try again")
 
     async def _prepare(self) -> PreparedSessions:
         ask = self.ask

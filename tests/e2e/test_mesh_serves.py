@@ -126,8 +126,8 @@ def test_invalid_requests_are_refused_without_side_effects(mesh: LocalMesh) -> N
     before = [instances(mesh.url(name)) for name in NAMES]
     with pytest.raises(openai.NotFoundError, match="meshinfer models pull"):
         client(mesh.url("alpha")).chat.completions.create(model="no/such", messages=[{"role": "user", "content": "x"}])
-    with pytest.raises(openai.BadRequestError, match="512"):
-        ask(mesh.url("alpha"), "word " * 600)
+    with pytest.raises(openai.BadRequestError, match="maximum context length"):
+        ask(mesh.url("alpha"), "word " * 9000)
     nowhere = {"model_id": MODEL, "context": 8192, "concurrency": 64}
     refused = httpx.post(f"{mesh.url('alpha')}/instance", json=nowhere, timeout=30)
     assert refused.status_code in {409, 503}, refused.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import mlx.core as mx
@@ -10,7 +11,9 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from resume_kit import FragilePipeline, Loss, wanted
 
+from meshinfer.engine.prompt_lookup import PromptLookup
 from meshinfer.engine.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.engine.sampling_filters import weigh, with_dry_penalty
 from meshinfer.wire.records import Sampling
@@ -66,6 +69,16 @@ def test_xtc_strikes_by_seed_and_index_also_in_greedy_decoding() -> None:
     tokens = [greedy([2.0, 1.5, -9.0], index=index, xtc_probability=0.25) for index in range(200)]
     assert 30 < tokens.count(1) < 70
     assert tokens[50:60] == [greedy([2.0, 1.5, -9.0], index=index, xtc_probability=0.25) for index in range(50, 60)]
+
+
+def test_failover_and_speculative_decoding_keep_the_text(monkeypatch: pytest.MonkeyPatch) -> None:
+    dry: dict[str, Any] = {"dry_multiplier": 2.0, "dry_allowed_length": 1, "dry_breakers": b"\x08"}
+    sampling = Sampling(7, typical_p=0.8, xtc_probability=0.5, repetition_penalty=1.3, penalty_last_n=4, **dry)
+    record = wanted(1, [(7 * n) % 11 for n in range(40)], 30, sampling)
+    expected = FragilePipeline("llama").run([replace(record, guesses=False)])
+    monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
+    assert FragilePipeline("llama", [Loss(20, 2, 3)]).run([record]) == expected
+    assert FragilePipeline("llama").run([replace(record, sampling=replace(sampling, dry_multiplier=0.0))]) != expected
 
 
 def test_no_stop_token_comes_before_min_tokens_unless_a_grammar_is_complete() -> None:
