@@ -27,6 +27,7 @@ from meshinfer.api.ollama_response import adapt_ollama_chat, adapt_ollama_genera
 from meshinfer.api.openai_chat import adapt_chat
 from meshinfer.api.openai_completions import adapt_completion
 from meshinfer.api.openai_responses import ResponsesApi
+from meshinfer.api.pulling import take_found_model
 from meshinfer.api.recent_requests import RecentRequests, client_name
 from meshinfer.api.tokenising import TokenisingApi
 from meshinfer.base.ids import SessionId, digest_hex
@@ -86,6 +87,7 @@ class InferenceApi:
         @wraps(adapt, assigned=("__doc__",))
         async def respond(request: Request) -> GenerationResponse:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
+            await take_found_model(self._backend, given.get("model"))
             body = with_mesh_name(given, lambda: (entry.model_id for entry in self._backend.models()))
             request_id = request.state.request_id
             name = given.get("model")

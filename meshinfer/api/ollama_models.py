@@ -25,7 +25,7 @@ from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 -
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.ollama_details import capabilities, details, model_info
 from meshinfer.api.ollama_response import timestamp
-from meshinfer.api.pulling import delete_model, follow_pull, model_to_pull
+from meshinfer.api.pulling import delete_model, follow_pull, model_to_pull, take_found_model
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.validation import what_is
 from meshinfer.base.errors import BadInput
@@ -118,6 +118,7 @@ class OllamaModelsApi:
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
+        await take_found_model(self._backend, _name_in(body))
         held = {entry.model_id: entry for entry in self._backend.models()}
         model_id = model_id_of(mesh_name(_name_in(body), held))
         if model_id not in held:

@@ -26,6 +26,7 @@ from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.openai_chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
+from meshinfer.api.pulling import take_found_model
 from meshinfer.api.request_fields import Int, Tolerant, model_id_of, refuse_misspelt, without_nulls
 from meshinfer.api.validation import bad_parameter
 from meshinfer.base.ids import ModelId
@@ -118,6 +119,7 @@ class TokenisingApi:
     async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, ModelId, TextSide]:
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await trio.to_thread.run_sync(_parse, given, kind)
+        await take_found_model(self._backend, given.get("model"))
         model_id = self._model_id(body.model)
         return body, model_id, await self._library.get(await self._backend.text_directory(model_id))
 

@@ -74,9 +74,14 @@ def test_xtc_strikes_by_seed_and_index_also_in_greedy_decoding() -> None:
 def test_failover_and_speculative_decoding_keep_the_text(monkeypatch: pytest.MonkeyPatch) -> None:
     dry: dict[str, Any] = {"dry_multiplier": 2.0, "dry_allowed_length": 1, "dry_breakers": b"\x08"}
     sampling = Sampling(7, typical_p=0.8, xtc_probability=0.5, repetition_penalty=1.3, penalty_last_n=4, **dry)
+    sampling = replace(sampling, logit_bias=tuple((token, 20.0) for token in range(6)))  # so that sequences repeat
     record = wanted(1, [(7 * n) % 11 for n in range(40)], 30, sampling)
     expected = FragilePipeline("llama").run([replace(record, guesses=False)])
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
+
+    def guess(_: PromptLookup) -> list[int]:
+        return [1, 2, 3]
+
+    monkeypatch.setattr(PromptLookup, "guess", guess)
     assert FragilePipeline("llama", [Loss(20, 2, 3)]).run([record]) == expected
     assert FragilePipeline("llama").run([replace(record, sampling=replace(sampling, dry_multiplier=0.0))]) != expected
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import threading
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
@@ -20,6 +21,9 @@ from meshinfer.config import Settings
 from meshinfer.testing.backend import FakeBackend
 
 T = TypeVar("T")
+
+_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+"""Never used. Without it, httpx loads all root certificates for each client."""
 
 OFFLINE = {"LITELLM_LOCAL_MODEL_COST_MAP": "True", "LANGSMITH_TRACING": "false", "NO_PROXY": "*"}
 """An environment in which client libraries ask no server on the internet."""
@@ -50,7 +54,7 @@ class Server:
         return await trio.to_thread.run_sync(call)
 
     async def http(self, method: str, path: str, **options: Any) -> httpx.Response:
-        async with httpx.AsyncClient(base_url=self.url, timeout=30) as client:
+        async with httpx.AsyncClient(base_url=self.url, timeout=30, verify=_TLS) as client:
             return await client.request(method, path, **options)
 
     @asynccontextmanager
