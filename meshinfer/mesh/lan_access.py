@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import trio
 
@@ -35,8 +36,6 @@ CONNECT_SECONDS = 4.0
 """Linux reports an absent host after 3 s."""
 ABSENT_SECONDS = 2.0
 """A later EHOSTUNREACH means that address resolution failed, so the packet had passed this machine's firewall."""
-RESET_SECONDS = 0.5
-"""An earlier ECONNREFUSED is a peer's reset. Linux reports a local reject rule only at the first retransmission, after 1 s."""
 PEERS_TRIED = 4
 REFUSED = "this machine refuses meshinfer the local network"
 """The beginning of each warning."""
@@ -45,12 +44,13 @@ _REFUSALS = frozenset({errno.EPERM, errno.EACCES, errno.EHOSTUNREACH, errno.EINV
 _MULTICAST_GROUP = "224.0.0.251"
 _MULTICAST_PORTS = (5353, 9)
 """Multicast DNS and discard: a rule against the first alone only stops discovery, which has its own advice."""
+Share = Literal["none", "some", "all"]
 
 
-def refuses_multicast(interfaces: Sequence[ipaddress.IPv4Interface]) -> bool:
-    """Whether the system refuses multicast on all of these interfaces."""
-    sent = (_is_refused(_MULTICAST_GROUP, port, each.ip) for each in interfaces for port in _MULTICAST_PORTS)
-    return bool(interfaces) and all(sent)
+def refused_multicast(interfaces: Sequence[ipaddress.IPv4Interface]) -> Share:
+    """How much multicast the system refuses on these interfaces."""
+    refused = [_is_refused(_MULTICAST_GROUP, port, each.ip) for each in interfaces for port in _MULTICAST_PORTS]
+    return "none" if not any(refused) else "all" if all(refused) else "some"
 
 
 def _is_refused(host: str, port: int, interface: ipaddress.IPv4Address | None = None) -> bool:
@@ -67,7 +67,7 @@ def _is_refused(host: str, port: int, interface: ipaddress.IPv4Address | None = 
     return False
 
 
-async def _refuses_peer(address: str, *, multicast: bool) -> bool:
+async def _refuses_peer(address: str, *, multicast: Share) -> bool:
     host, port = parse_address(address)
     if not _is_refused(host, port):
         return False
@@ -76,10 +76,9 @@ async def _refuses_peer(address: str, *, multicast: bool) -> bool:
         try:
             await probe.connect((host, port))
         except OSError as error:
-            seconds = trio.current_time() - began
-            is_absent = error.errno == errno.EHOSTUNREACH and seconds > ABSENT_SECONDS
-            # A kill switch may send resets, too, but it also refuses multicast.
-            has_answered = error.errno == errno.ECONNREFUSED and seconds < RESET_SECONDS and not multicast
+            is_absent = error.errno == errno.EHOSTUNREACH and trio.current_time() > began + ABSENT_SECONDS
+            # A local reject rule looks like a peer's reset. The reset is likelier if the firewall selects by port.
+            has_answered = error.errno == errno.ECONNREFUSED and multicast == "some"
             return not (is_absent or has_answered)
         return False
     return True
@@ -95,10 +94,10 @@ def on_lan(addresses: Iterable[str], interfaces: Sequence[ipaddress.IPv4Interfac
     ]
 
 
-async def is_refused(peers: Sequence[str], *, multicast: bool, platform: str = sys.platform) -> bool:
-    """Whether the system refuses the LAN, by the addresses of `peers` in it and by whether it refuses `multicast`."""
+async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = sys.platform) -> bool:
+    """Whether the system refuses the LAN, by the addresses of `peers` in it and by the `multicast` that it refuses."""
     if platform == "darwin" or not peers:  # macOS also refuses datagrams to a host that has just failed to answer
-        return multicast
+        return multicast == "all"
     verdicts: list[bool] = []
 
     async def judge(address: str) -> None:
@@ -129,7 +128,7 @@ def _advice_here(interfaces: Sequence[ipaddress.IPv4Interface]) -> str:
 async def refusal(peers: Iterable[str]) -> str:
     """Check once. Returns the warning, or an empty string if the system allows the LAN."""
     interfaces = lan_interfaces()
-    is_so = await is_refused(on_lan(peers, interfaces), multicast=refuses_multicast(interfaces))
+    is_so = await is_refused(on_lan(peers, interfaces), multicast=refused_multicast(interfaces))
     return _advice_here(interfaces) if is_so else ""
 
 
@@ -149,8 +148,8 @@ class LanAccess:
         while True:
             await sleep_to_tick(LOOK_SECONDS)
             interfaces, now = lan_interfaces(), trio.current_time()
-            multicast = refuses_multicast(interfaces)
-            peers = on_lan([*self.missing(), *(self.reached() if multicast or warning else ())], interfaces)
+            multicast = refused_multicast(interfaces)
+            peers = on_lan([*self.missing(), *(self.reached() if multicast == "all" or warning else ())], interfaces)
             if not warning and (multicast, peers) == tried and now < tried_at + PEERS_SECONDS:
                 continue
             tried, tried_at = (multicast, peers), now

@@ -13,7 +13,7 @@ from ipaddress import IPv4Interface
 import pytest
 
 from meshinfer.mesh.key_copies import MAX_WARNING
-from meshinfer.mesh.lan_access import REFUSED, advice, is_refused, on_lan
+from meshinfer.mesh.lan_access import REFUSED, Share, advice, is_refused, on_lan
 
 in_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("nft")), reason="needs root, iproute2 and nftables"
@@ -95,9 +95,9 @@ def test_only_other_machines_of_our_subnets_are_tried() -> None:
     assert on_lan(known, [IPv4Interface("10.78.0.1/24")]) == ["10.78.0.2:1"]
 
 
-@pytest.mark.parametrize("multicast", [False, True])
-async def test_on_a_mac_only_multicast_decides(multicast: bool) -> None:
-    assert await is_refused([OFF], multicast=multicast, platform="darwin") == multicast
+@pytest.mark.parametrize("multicast", ["none", "some", "all"])
+async def test_on_a_mac_only_multicast_decides(multicast: Share) -> None:
+    assert await is_refused([OFF], multicast=multicast, platform="darwin") == (multicast == "all")
 
 
 @pytest.mark.parametrize(

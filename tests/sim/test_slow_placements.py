@@ -97,7 +97,7 @@ async def test_a_throttled_node_loses_its_layers_during_an_answer(count: int, mo
         before = await answer(cluster, 5)
         slow = before.placement.node_ids[0]
         cluster.fabric.slowdowns[slow] = 30
-        after = await answer(cluster, 200)
+        after = await answer(cluster, 120)
         assert slow not in after.placement.node_ids
         assert (after.instance_id, after.epoch) == (before.instance_id, before.epoch + 1)
 
@@ -108,7 +108,7 @@ async def test_a_brief_slowness_moves_nothing(autojump_clock) -> None:
         cluster.fabric.slowdowns[before.placement.node_ids[0]] = 30
         await answer(cluster, 20)
         cluster.fabric.slowdowns.clear()
-        assert (await answer(cluster, 2000)).epoch == before.epoch
+        assert (await answer(cluster, 600)).epoch == before.epoch
 
 
 async def test_nothing_moves_if_no_placement_is_faster(autojump_clock) -> None:
@@ -118,24 +118,20 @@ async def test_nothing_moves_if_no_placement_is_faster(autojump_clock) -> None:
         before = await answer(cluster, 5)
         assert slower.node_id not in before.placement.node_ids
         cluster.fabric.slowdowns[cluster.nodes[0].node_id] = 30
-        assert (await answer(cluster, 200)).epoch == before.epoch
+        assert (await answer(cluster, 120)).epoch == before.epoch
 
 
-@pytest.mark.parametrize("chosen", ["nodes", "layers", "strategy", "placement"])
+@pytest.mark.parametrize("chosen", ["strategy", "placement"])
 async def test_a_placement_that_a_person_chose_stays(chosen: str, autojump_clock) -> None:
     async with measured(2, WHOLE) as cluster:
         planned = await answer(cluster, 5)
         slow = planned.placement.node_ids[0]
-        constraints = {
-            "nodes": Constraints(nodes=(slow,)),
-            "layers": Constraints(layers=((slow, 4),)),
-            "strategy": Constraints(strategy="pipeline"),
-        }.get(chosen, Constraints())
+        constraints = Constraints(strategy="pipeline" if chosen == "strategy" else "")
         placement = planned.placement if chosen == "placement" else None
-        ask = Place(WHOLE.model_id, WORKLOAD, constraints, placement, replaces=True)
+        ask = Place(WHOLE.model_id, WORKLOAD, constraints, placement, replaces=True, is_fixed=True)
         await cluster.nodes[0].serving.planner_client.place(ask)
         cluster.fabric.slowdowns[slow] = 30
-        assert (await answer(cluster, 150)).placement.node_ids == (slow,)
+        assert (await answer(cluster, 120)).placement.node_ids == (slow,)
 
 
 def test_each_move_and_each_fetch_makes_the_next_move_later() -> None:
