@@ -43,7 +43,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name, resolve
-from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.ollama_names import models_named, ollama_id
 from meshinfer.models.other_stores import FoundModel, find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
@@ -196,7 +196,9 @@ def _is_among(name: str, held: set[ModelId]) -> bool:
     with suppress(BadInput):
         if parse_model_name(name) in held:
             return True
-    return ollama_id(name) in held
+    # Among Ollama's own models only the exact name counts: `llama3.2` is not its `llama3.2:1b`.
+    others = [model_id for model_id in held if not model_id.startswith("ollama/")]
+    return ollama_id(name) in held or ("/" not in name and len(models_named(name, others)) == 1)
 
 
 def follow_pull(
@@ -246,4 +248,5 @@ def pull_json(pull: Pull) -> dict[str, Any]:
         "total_bytes": pull.progress.total_bytes,
         "bytes_per_second": round(pull.bytes_per_second),
         "failure": str(pull.error) if pull.error else None,
+        "failure_code": pull.error.code if pull.error else None,
     }

@@ -52,6 +52,16 @@ class TensorHeader:
     """The tensor is in bytes `[begin, end)` of the data after the header."""
 
 
+def is_safetensors(path: Path) -> bool:
+    """Whether a file begins like a safetensors file, whatever its name."""
+    try:
+        with path.open("rb") as file:
+            start = file.read(9)
+    except OSError:
+        return False
+    return start[8:] == b"{" and int.from_bytes(start[:8], "little") <= MAX_HEADER_BYTES
+
+
 def read_tensor_headers(path: Path) -> tuple[TensorHeader, ...]:
     """The tensors of one file, in the order of their data.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import AsyncGenerator, Collection, Generator
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,6 +27,7 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
 from meshinfer.models.tensors import read_tensor_headers
 from meshinfer.models.text_cache import TextCache
+from meshinfer.models.versions import announced_versions
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
@@ -36,7 +38,7 @@ from meshinfer.serving.model_files.hub_models import FoundOnHub
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.hub_server import HubServer, hub_server
+from meshinfer.testing.hub_server import REVISION, HubServer, hub_server
 from meshinfer.testing.tiny_model import safetensors_bytes, write_tiny_model
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
@@ -74,6 +76,8 @@ class MeshNode(Node):
         super().__init__(name, home / "models", nodes)
         self.shares = shares
         self.most_sessions = 4
+        self.revision = REVISION
+        """The hub's newest one."""
         self.is_group = False
         """Whether plans are for a tensor group of two, instead of two stages."""
         self.is_alone = False
@@ -99,6 +103,7 @@ class MeshNode(Node):
                     models=node.store.held(),
                     parts=node.parts.announced_parts(),
                     rank_parts=node.parts.announced_rank_parts(),
+                    versions=announced_versions(node.store, node.parts),
                 )
                 for node in self.nodes.values()
             ),
@@ -109,10 +114,10 @@ class MeshNode(Node):
         part = self.parts.find(model_id)
         return part.info if part else None
 
-    async def _on_hub(self, model_id: ModelId) -> FoundOnHub:
+    async def _on_hub(self, model_id: ModelId, **_: float) -> FoundOnHub:
         await trio.lowlevel.checkpoint()
         card = model_card((LAYER_BYTES,) * LAYERS, model_id=model_id)
-        return FoundOnHub(HubModel(card, HubDownload("hub", "revision", 1)), self.node_id, 0.0)
+        return FoundOnHub(HubModel(card, HubDownload("hub", self.revision, 1)), self.node_id, 0.0)
 
     async def _preview(self, model_id: ModelId, workload: Any, constraints: Constraints) -> Preview:
         await trio.lowlevel.checkpoint()
@@ -428,3 +433,64 @@ async def test_damaged_layers_of_a_whole_model_are_not_loaded(nodes: dict[NodeId
     assert await anna.files.layers_path(placement, 0, 3, lambda *_: None) == path
     with pytest.raises(CorruptModel, match=weights(3)):
         await anna.files.layers_path(placement, 0, LAYERS, lambda *_: None)
+
+
+# --- new versions ---------------------------------------------------------------------------------
+
+
+def train_again(directory: Path) -> None:
+    shapes = {"model.layers.3.mlp.up_proj.weight": (128, 1024)}
+    (directory / weights(3)).write_bytes(safetensors_bytes(shapes, fill=b"\x09"))
+
+
+async def test_spreading_again_brings_the_hubs_new_revision(
+    hub: HubServer, nodes: dict[NodeId, Node], directory: Path
+) -> None:
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+    await anna.spreading.spread(MODEL, lambda _: None)
+    train_again(directory)
+    hub.repositories[MODEL][weights(3)] = (directory / weights(3)).read_bytes()
+    hub.revision = anna.revision = "1" * 40
+    await anna.spreading.spread(MODEL, lambda _: None)
+    part = ben.parts.find(MODEL)
+    assert part is not None
+    assert (part.files / weights(3)).read_bytes() == (directory / weights(3)).read_bytes()
+    assert await node(nodes, "chris").cards.get(MODEL) == part.info
+
+
+async def test_a_node_with_an_old_copy_uses_the_new_weights(
+    hub: HubServer, nodes: dict[NodeId, Node], directory: Path
+) -> None:
+    del hub  # its fixture replaces the engine
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+
+    def pulled() -> Placement:
+        digest = pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe).card.digest
+        return Placement(MODEL, digest, LAYERS, "pipeline", DIRECT, 128, 1, (Seat(ben.node_id, 0, LAYERS),))
+
+    old = pulled()
+    ben.store.root.mkdir(parents=True)
+    shutil.copytree(anna.store.path(MODEL), ben.store.root / "owner--split")
+    train_again(directory)
+    new = pulled()
+    assert [ben.cards.is_replaced(each) for each in (old, new)] == [True, False]
+    files = await ben.files.layers_path(new, 2, 4, lambda _done, _total: None)
+    assert (files / weights(3)).read_bytes() == (directory / weights(3)).read_bytes()
+
+
+async def test_a_node_with_an_old_copy_uses_the_new_template(
+    nodes: dict[NodeId, Node], directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.peer.describe_in_engine", describe)
+    anna, ben, chris = (node(nodes, name) for name in ("anna", "ben", "chris"))
+    pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
+    await ben.files.get(MODEL, lambda _: None)
+    await chris.files.text_directory(MODEL)
+    (directory / "chat_template.jinja").write_text("{{ messages[1].content }}")
+    pull(MODEL, anna.store, lambda _: None, describe=describe)
+    for each in (ben, chris):
+        assert (
+            await each.files.text_directory(MODEL) / "chat_template.jinja"
+        ).read_text() == "{{ messages[1].content }}"
+    await ben.files.get(MODEL, lambda _: None)
+    assert ben.store.info(MODEL) == anna.store.info(MODEL)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.models.adapters import is_adapter_alone
+from meshinfer.models.adapters import ADAPTER_CONFIG, is_adapter_alone
 from meshinfer.models.catalogue import SMOLLM2_ID, parse_model_name, resolve
 from meshinfer.models.filenames import CONFIG, SHARD, is_weights
 from meshinfer.models.gguf_parts import gguf_models_in, is_gguf, name_of_whole
@@ -27,6 +27,7 @@ from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
+from meshinfer.models.tensors import is_safetensors
 
 
 def is_path(what: str) -> bool:
@@ -129,8 +130,7 @@ def _model_at(path: Path, *, by_name: bool) -> Path:
         return files[0] if files else path
     if is_gguf(path):
         return model.manifest if by_name and (model := _ollama_model_of(path)) else path
-    is_of_directory = path.is_file() and path.suffix.casefold() != ".gguf" and not read_manifest(path)
-    if is_of_directory and path.suffix in (".safetensors", ".json"):
+    if path.is_file() and (is_safetensors(path) or path.name in (CONFIG, ADAPTER_CONFIG)):
         return path.parent
     return path
 

@@ -6,7 +6,9 @@ Symbolic links are followed, because the hub's cache consists of them. `local_fi
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Collection
+import tempfile
+from collections.abc import Callable, Collection, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -24,13 +26,22 @@ from meshinfer.models.adapters import (
     record_adapter,
 )
 from meshinfer.models.engine_jobs import complete_tokenizer
-from meshinfer.models.filenames import CONFIG, TEMPLATES, TOKENIZER, is_text_file, is_weights, stored_name
+from meshinfer.models.filenames import (
+    CONFIG,
+    TEMPLATES,
+    TOKENIZER,
+    WEIGHTS_INDEX,
+    is_text_file,
+    is_weights,
+    stored_name,
+)
 from meshinfer.models.json_file import read_json
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.sources.local_files import make_plain, state_of, take_file
 from meshinfer.models.store import PartialModel
+from meshinfer.models.tensors import is_safetensors
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +91,15 @@ class DirectorySource:
             CorruptModel: a file is damaged.
             NoRoom: the disk has too little space for a copy.
         """
-        take_directory(self.directory, self._base(), f"directory {self.directory}", staging, watch)
+        base = self._base()
+        with _with_usual_names(self.directory) as directory:
+            take_directory(directory, base, f"directory {self.directory}", staging, watch)
         return {}
 
     def _base(self) -> BaseModel | None:
         if not self.directory.is_dir():
             raise BadInput(f"{self.directory} is not a directory", expected="an mlx-lm directory")
-        if not is_adapter_alone(file_names(self.directory)):
+        if not is_adapter_alone(file_names(self.directory)) or _weights_by_content(self.directory):
             return None
         return self.find_base(read_adapter(self.directory, str(self.directory)).base, self.directory)
 
@@ -185,7 +198,32 @@ def file_names(directory: Path) -> list[str]:
 
 
 def _files_of(directory: Path) -> list[Path]:
-    return [*named_files(directory), *(directory / name for name in ADAPTER_FILES if (directory / name).is_file())]
+    adapters = [directory / name for name in ADAPTER_FILES if (directory / name).is_file()]
+    return [*named_files(directory), *adapters, *_weights_by_content(directory)]
+
+
+def _weights_by_content(directory: Path) -> list[Path]:
+    """The weights of a model that has none with the usual names, such as `weights.00.safetensors` of early mlx-lm."""
+    names = file_names(directory)
+    if CONFIG not in names or any(map(is_weights, names)):
+        return []
+    own = (name for name in names if "adapter" not in name and not name.startswith((".", "consolidated")))
+    return [directory / name for name in own if is_safetensors(directory / name)]
+
+
+@contextmanager
+def _with_usual_names(directory: Path) -> Generator[Path]:
+    """`directory`, or links to its files among which the weights have the names that mlx-lm reads."""
+    if not (weights := _weights_by_content(directory)):
+        yield directory
+        return
+    numbered = [f"model-{number + 1:05}-of-{len(weights):05}.safetensors" for number in range(len(weights))]
+    names = dict(zip(weights, numbered if len(weights) > 1 else ["model.safetensors"], strict=True))
+    with tempfile.TemporaryDirectory(prefix="meshinfer-") as temporary:
+        for path in directory.iterdir():
+            if path.name != WEIGHTS_INDEX:
+                Path(temporary, names.get(path, path.name)).symlink_to(path)
+        yield Path(temporary)
 
 
 def _take_texts(paths: list[Path], staging: PartialModel, watch: ProgressObserver) -> None:

@@ -71,19 +71,21 @@ class HubModels:
         self._descriptions = trio.CapacityLimiter(DESCRIPTIONS_AT_ONCE)
         transport.serve(HUB_MODEL, self._answer)
 
-    async def get(self, model_id: ModelId) -> FoundOnHub:
-        """The newest revision of a model.
+    async def get(self, model_id: ModelId, *, fresh_seconds: float | None = None) -> FoundOnHub:
+        """The newest revision of a model. An answer of the hub counts for `fresh_seconds`, by default FRESH_SECONDS.
 
         Raises:
             UnknownModel, BadInput, CorruptModel: as a pull would.
             MeshinferError: neither this node nor another one reaches the hub.
         """
-        return await self._get(model_id, self._other_nodes())
+        return await self._get(model_id, self._other_nodes(), fresh_seconds)
 
-    async def _get(self, model_id: ModelId, others: list[NodeId]) -> FoundOnHub:
+    async def _get(self, model_id: ModelId, others: list[NodeId], fresh_seconds: float | None = None) -> FoundOnHub:
         async with self._asking.hold(model_id):
             known = self._found.get(model_id)
-            if known and trio.current_time() < known.asked_at + FRESH_SECONDS:
+            if known and trio.current_time() < known.asked_at + (
+                FRESH_SECONDS if fresh_seconds is None else fresh_seconds
+            ):
                 return known
             found = await self._first_answer(model_id, [self._node_id, *others])
             self._found[model_id] = found

@@ -97,9 +97,15 @@ class Spreading:
             MeshinferError: as a pull, or a node could not take its share. What has arrived is kept.
         """
         await trio.to_thread.run_sync(self._store.directory.create)
+        is_outdated = False
         if held := await trio.to_thread.run_sync(self._store.info, model_id):
-            await self._wait_announced_here(held.card)  # it may have been stored just now
-        elif await self._info_in_mesh(model_id) is None:
+            if held.repository:
+                await self._get_whole(model_id, report)  # looks for a newer revision
+            else:
+                await self._wait_announced_here(held.card)  # it may have been stored just now
+        elif in_mesh := await self._info_in_mesh(model_id):
+            is_outdated = await self._has_newer_revision(in_mesh, report)
+        else:
             found = await trio.to_thread.run_sync(find_model, model_id)
             if "/" not in model_id or (found and not found.is_hub_snapshot):
                 await self._get_whole(model_id, report)  # from a package index, or from another program's store
@@ -117,11 +123,12 @@ class Spreading:
                 await self._get(model_id, report)
                 return
             try:
-                info = await self._info_in_mesh(model_id)
+                info = None if is_outdated else await self._info_in_mesh(model_id)
                 if info is None:
                     info = await self._spread_from_hub(model_id, shares, report)
                     if info is None:
                         await self._get_whole(model_id, report)
+                        is_outdated = False
                         continue
                 else:
                     await self._take_all(info, shares, report, is_staged=False)
@@ -138,6 +145,19 @@ class Spreading:
             await self._keep_only_share(info)
             return
         raise why
+
+    async def _has_newer_revision(self, info: ModelInfo, report: ReportProgress) -> bool:
+        """Whether the hub has another revision of a model that the mesh got from it."""
+        (repository, _, revision), hub = info.repository.rpartition("@"), self._this_node.hub_models
+        if hub is None or repository != info.card.model_id:
+            return False
+        try:
+            return (await hub.get(info.card.model_id, fresh_seconds=0)).model.download.revision != revision
+        except MeshinferError as error:
+            note = f"{repository} stays as it is stored, without a check for a newer version: {error.what}"
+            log.warning("%s", note)
+            report(Progress(note, 0, 0))
+            return False
 
     def _are_alive(self, shares: Collection[Seat]) -> bool:
         return {share.node_id for share in shares} <= self._this_node.staying()
