@@ -116,7 +116,7 @@ class SessionTable:
     """
 
     def __init__(self, max_sessions: int, context_tokens: int) -> None:
-        self._max_sessions = max_sessions
+        self.max_sessions = max_sessions
         self.pool_tokens = max_sessions * context_tokens
         self.token_bytes = 0
         """Size of one token's keys and values in this stage; 0 until a step has run."""
@@ -141,7 +141,7 @@ class SessionTable:
 
     def resize(self, max_sessions: int, context_tokens: int) -> None:
         """Take the limits of another epoch."""
-        self._max_sessions, self.pool_tokens = max_sessions, max_sessions * context_tokens
+        self.max_sessions, self.pool_tokens = max_sessions, max_sessions * context_tokens
 
     def clear(self) -> None:
         """Forget all sessions and kept caches."""
@@ -170,7 +170,7 @@ class SessionTable:
             ProtocolError: a session runs already, or too many would run.
         """
         for start in started:
-            if start.number in self._running or len(self._running) >= self._max_sessions:
+            if start.number in self._running or len(self._running) >= self.max_sessions:
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
             self._running[start.number] = Trace(start.session_id, start.resumed and start.emitted > 0)
 
@@ -255,7 +255,7 @@ class SessionTable:
         free_tokens = max(0, self.pool_tokens - used_tokens)
         # A session that has only started may be about to take over kept caches.
         taken = sum(bool(trace.tokens or (step_tokens and trace.batch == growing)) for trace in running)
-        free_slots = self._max_sessions - taken
+        free_slots = self.max_sessions - taken
         self._evict_interrupted(free_slots, free_tokens)
         excess = self.size_bytes - free_tokens * self.token_bytes - free_slots * self.fixed_bytes
         if excess <= 0:

@@ -405,8 +405,8 @@ class Stepper:
 
     def _count_cache_sizes(self) -> None:
         """Tell the session table what a token and a session take."""
-        chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, self._max_rows)
         sessions = self._sessions
+        chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, sessions.max_sessions)
         sessions.token_bytes = sessions.fixed_bytes = 0
         for size in self._cache_sizes:
             sessions.fixed_bytes += size.state_bytes

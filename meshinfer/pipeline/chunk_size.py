@@ -12,9 +12,10 @@ ALONE_SECONDS = 2.0
 """Time of a chunk in one stage while nobody decodes. A new request may wait this long for each chunk in flight."""
 SHARED_SECONDS = 0.5
 """Time of a chunk in all stages together while others decode: the longest gap between their tokens."""
-ALONE_LEAST_TOKENS = 64
+ALONE_LEAST_TOKENS = 128
 MIN_CHUNK_TOKENS = 32
-"""Usual lower limits in these two cases. With fewer tokens, reading the weights takes longer than the arithmetic."""
+"""Usual lower limits in these two cases. With the CPU kernels, chunks of 128 tokens are as efficient as larger ones; with 64,
+a token takes about 8 % longer, and with 32 a quarter."""
 LONGEST_SECONDS = 8.0
 """Where even so few tokens take longer than this in one stage, chunks shrink further, down to `LEAST_TOKENS`."""
 LEAST_TOKENS = 8

@@ -14,10 +14,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshinfer.engine.session_caches import HOLD_SECONDS
-from meshinfer.wire.frames import Frame
+from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind
 
 MOST_SEQUENCES = 4
 """Conversations that are completed. Raising it keeps laptops busy for longer after each repair, also if no client comes back."""
+_MOST_REPORTED_TOKENS = MAX_CONTROL_BYTES[FrameKind.ANSWER] // 5 - 100
+"""A token id takes up to 5 bytes."""
+
+
+def reported(sequences: Sequence[tuple[int, ...]]) -> tuple[tuple[int, ...], ...]:
+    """Those of the last stage's kept sequences that fit into its answer."""
+    fitting: list[tuple[int, ...]] = []
+    for sequence in sequences:
+        if len(sequence) + sum(len(each) for each in fitting) <= _MOST_REPORTED_TOKENS:
+            fitting.append(sequence)
+    return tuple(fitting)
 
 
 class NoOrigin:

@@ -79,7 +79,7 @@ class FirstStage:
             returns.
         wait: handles one message, which may call any method but `turn`; False if none came within that many seconds.
             Like `run_step`, it raises PipelineBroken.
-        clock: the time in seconds. None: the monotonic clock.
+        clock: the time in seconds.
     """
 
     def __init__(
@@ -88,9 +88,9 @@ class FirstStage:
         stepper: Stepper,
         run_step: Callable[[int, StepControl, Any], None],
         wait: Callable[[float], bool],
-        clock: Callable[[], float] | None = None,
+        clock: Callable[[], float] = lambda: time.monotonic(),  # noqa: PLW0108 - simulations replace `time`
     ) -> None:
-        self._now = clock or (lambda: time.monotonic())  # noqa: PLW0108
+        self._now = clock
         self._load = load
         self._stepper = stepper
         self._run_step = run_step

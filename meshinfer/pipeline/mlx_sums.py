@@ -136,9 +136,10 @@ class MlxSums:
     def _useless(self, since: float) -> str:
         """Why the step that began at `since` should be given up; empty if it should not."""
         progress, seconds = self._progress, time.monotonic() - since
-        usual = progress.step_seconds
+        usual = progress.step_seconds * progress.decode_factor
         if progress.busy_tokens:
-            usual = progress.busy_tokens * progress.prompt_seconds / max(1, progress.prompt_tokens)
+            token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
+            usual = progress.busy_tokens * token_seconds * progress.prompt_factor
         if seconds < LATE_SECONDS + LATE_FACTOR * usual:
             return ""
         with self._lock:

@@ -34,7 +34,7 @@ from meshinfer.engine.activations import encode_activations
 from meshinfer.engine.memory import read_memory
 from meshinfer.engine.stepping import Stepper, as_tensors
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import MOST_SEQUENCES
+from meshinfer.pipeline.completing import MOST_SEQUENCES, reported
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.first_stage import FirstStage, max_step_tokens
@@ -442,7 +442,7 @@ class SeatLoop:
         answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs)
         self._progress.tokens = last_stage.tokens
         if control.asks_for_kept:
-            answer = replace(answer, kept_sequences=self._stepper.sessions.kept_sequences(MOST_SEQUENCES))
+            answer = replace(answer, kept_sequences=reported(self._stepper.sessions.kept_sequences(MOST_SEQUENCES)))
         return answer
 
     def _send_record(self, origin: str, record: RunnerRecord) -> bool:

@@ -7,6 +7,7 @@ import queue
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +110,16 @@ def last(text: Path) -> Iterator[Last]:
     last = Last(text)
     yield last
     last.grammars.stop()
+
+
+def test_a_preempted_session_keeps_its_grammar(last: Last):
+    last.heard.clear()
+    whole, begun = last.open("a", GRAMMAR), last.open("b", GRAMMAR)
+    last.run(whole)
+    last.run(begun, steps=5)
+    last.stage.finish_step(StepControl(ended=(begun.number,)), [], None)
+    last.run(replace(last.open("b", None, last.ids(begun), resumed=True), has_grammar=True))
+    assert last.ids(begun) == last.ids(whole)
 
 
 def test_free_and_constrained_sessions_share_steps(last: Last):

@@ -13,9 +13,12 @@ from test_prompt_cache import GREEDY, PENALISED, prompt
 
 from meshinfer.engine.batching import MOST_PADDING_TOKENS, MicroBatches
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.completing import reported
 from meshinfer.pipeline.first_stage import max_step_tokens
+from meshinfer.wire.codec import encode
+from meshinfer.wire.frames import MAX_CONTROL_BYTES, FrameKind
 from meshinfer.wire.records import OpenSession
-from meshinfer.wire.steps import StepControl
+from meshinfer.wire.steps import StepAnswer, StepControl
 
 KINDS_OF_CACHE = ("llama", "gemma3_text", "falcon_h1")
 """Plain keys and values, sliding windows, recurrent states."""
@@ -103,7 +106,7 @@ def test_a_session_that_filled_the_pool_continues_in_a_larger_one(name: str, con
     pipeline.log.clear()
     (rest,) = pipeline.run([replace(wanted(1, [*first, *begun], 3, GREEDY), emitted=6, resumed=True)])
     assert [begun + rest] == FragilePipeline(name).run([wanted(1, first, 9, GREEDY)])
-    assert [control.rows[0][1] for control in pipeline.log if control.rows and not control.recalls][0] == 63
+    assert next(control.rows[0][1] for control in pipeline.log if control.rows and not control.recalls) == 63
 
 
 def test_a_smaller_pool_truncates_the_prefix_cache():
@@ -111,6 +114,13 @@ def test_a_smaller_pool_truncates_the_prefix_cache():
     pipeline.run([wanted(1, prompt(100), 1, GREEDY)])
     resize(pipeline, 16)
     assert [stage.sessions.usable_length(prompt(100)) for stage in pipeline.stages] == [64] * 3
+
+
+def test_the_last_stage_reports_only_kept_sequences_that_fit_into_a_frame():
+    long, short = (2**31 - 1,) * 150_000, (1, 2, 3)
+    answer = StepAnswer(kept_sequences=reported([long, long, short]))
+    assert answer.kept_sequences == (long, short)
+    assert len(encode(answer)) <= MAX_CONTROL_BYTES[FrameKind.ANSWER]
 
 
 # --- cancelled prompts ----------------------------------------------------------------------------

@@ -332,6 +332,20 @@ def test_new_epoch_ends_running_sessions(start_pipeline: StartPipeline, model: P
     assert origin.ids(origin.open(again)) == plain_greedy(model, [9], 6)
 
 
+def test_new_epoch_with_a_larger_pool_keeps_the_prefix_cache(start_pipeline: StartPipeline, model: Path):
+    pipeline, prompt = start_pipeline(model, [3], context=16), list(range(1, 61))
+    origin = pipeline.origin()
+    longer = [*prompt, *origin.ids(origin.open(session(prompt, 4))), *prompt]
+    pipeline.epoch, pipeline.placement = EPOCH + 1, replace(pipeline.placement, context_tokens=64, concurrency=2)
+    for index, runner in enumerate(pipeline.runners):
+        runner.send(Rebind(pipeline.epoch, pipeline.placement, index))
+    pipeline.link_all()
+    origin = pipeline.origin()
+    tokens = origin.tokens(origin.open(session(longer, 4, epoch=pipeline.epoch)))
+    assert [token.token_id for token in tokens] == plain_greedy(model, longer, 4)
+    assert tokens[0].cached_tokens == 63
+
+
 def test_runner_stops_on_request(model: Path, runner: RunnerUnderTest):
     runner.send(load_message(model))
     runner.wait_for(Loading)

@@ -8,6 +8,7 @@ Not modelled: bandwidth, time that Python takes between two steps, sampling.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from meshinfer.pipeline import first_stage
 from meshinfer.pipeline.channel import Channel
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Frame
-from meshinfer.wire.records import OpenSession, Sampling
+from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, Sampling
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 
@@ -37,11 +38,14 @@ class StepTimes:
     decode_seconds: Callable[[int], float]
     """By the number of sessions."""
     prompt_token_seconds: float
+    doubling_tokens: float = math.inf
+    """The context at which a step takes twice as long."""
 
     def of(self, control: StepControl) -> float:
+        factor = 1 + control.context_tokens / self.doubling_tokens
         if control.samples:
-            return self.decode_seconds(len(control.rows))
-        return self.prompt_token_seconds * sum(count for _, _, count in control.rows)
+            return factor * self.decode_seconds(len(control.rows))
+        return factor * self.prompt_token_seconds * sum(count for _, _, count in control.rows)
 
 
 SMALL_MODEL = StepTimes(lambda sessions: 0.002 + 0.031 * -(-sessions // 4), 0.004)
@@ -81,6 +85,8 @@ class TimedPipeline:
         self.now = 0.0
         self.token_times: dict[SessionId, list[float]] = {}
         """When the last stage sampled each token."""
+        self.reports: list[tuple[float, Prefilled]] = []
+        """What the first stage told the origins, and when."""
         self._left: dict[int, tuple[SessionId, int]] = {}
         """By number: the session's id, and how many tokens it still wants."""
         self._free_at = [0.0] * stages
@@ -118,7 +124,7 @@ class TimedPipeline:
     def _open(self, session_id: SessionId, prompt: int, answer: int) -> None:
         self.token_times[session_id] = []
         record = OpenSession(session_id, INSTANCE, 1, (1,) * prompt, 0, answer, (), Sampling(seed=0))
-        self._first_stage.open(record, cast("Channel", _Origin()))
+        self._first_stage.open(record, cast("Channel", _Origin(self)))
 
     def _run_step(self, step: int, control: StepControl, _tokens: Any) -> None:
         for start in control.started:
@@ -157,7 +163,13 @@ class TimedPipeline:
 class _Origin:
     peer = "origin"
 
-    def send(self, _frame: Frame) -> bool:
+    def __init__(self, pipeline: TimedPipeline) -> None:
+        self._pipeline = pipeline
+
+    def send(self, frame: Frame) -> bool:
+        record = RUNNER_RECORDS.decode(frame.control, 1 << 20)
+        assert isinstance(record, Prefilled), record
+        self._pipeline.reports.append((self._pipeline.now, record))
         return True
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.step_timeout import FIRST_FLOOR_SECONDS, FLOOR_SECONDS, UNKNOWN_SECONDS, StepTimeout
 
 STAGE_SECONDS = st.lists(st.floats(0.001, 10), min_size=1, max_size=8)
@@ -63,3 +64,18 @@ def test_the_timeout_is_at_least_two_seconds_and_longer_for_first_steps():
     for _ in range(50):
         patience.observe(0, 3.0, was_idle=True)
     assert 14 < patience.allowance(0) <= 15
+
+
+def test_a_step_with_a_long_context_is_not_taken_for_a_hang():
+    """Attention doubles the time of a step at 2,000 tokens."""
+    patience, counters = StepTimeout(1), RunnerCounters()
+    for _ in range(5):
+        patience.observe(0, 0.5, was_idle=True, context_tokens=50)
+        patience.observe(64, 2.0, was_idle=True, context_tokens=64)
+    assert patience.allowance(0, 1000) == 2.5
+    assert patience.allowance(0, 30_000) > 4 * 0.5 * 16
+    assert patience.allowance(64, 30_000) > 4 * 2.0 * 16
+    counters.begin_step(0, 30_000)
+    assert counters.heartbeat().decode_factor > 16
+    counters.end_step(decode=True)
+    assert counters.heartbeat().decode_factor == 1, "once it is measured there"
