@@ -115,7 +115,9 @@ def nodes() -> Iterator[list[Node]]:
 
 
 @pytest.fixture
-def start_node(nodes: list[Node], tmp_path: Path) -> Callable[..., Node]:
+def start_node(nodes: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Node]:
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))  # the page offers the models in it
+
     def start(*, memory_bytes: int = GIB, **settings: Any) -> Node:
         if not nodes or not nodes[-1].is_running:
             nodes.append(Node())

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -107,7 +108,8 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
             "Lower the context or the number of answers at once"
         )
         assert page.evaluate(say, "It would fit with --context 2048.") == "It would fit with 2048 tokens of context."
-        assert page.evaluate(say, "seat 0 of instance 0123456789abcdef failed") == "Part 1 of the model failed"
+        assert page.evaluate(say, "seat 0 of instance 0123456789abcdef epoch 2") == "Part 1 of the model"
+        assert page.evaluate(say, "me/llama-epoch-3 has stopped") == "me/llama-epoch-3 has stopped"
         page.get_by_role("link", name="Add a laptop").click()
         expect(page.get_by_text("The join code is")).to_be_visible()
 
@@ -165,6 +167,21 @@ def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open
         expect(offers).to_contain_text("Fits on big")
         search.fill(MARKUP)
         expect(page.get_by_text("Nothing in the list has this name.")).to_be_visible()
+
+
+def test_a_model_of_another_program_is_offered_first(
+    start_node: Callable[..., Any], open_page: Callable[..., Any], tmp_path: Path
+):
+    snapshot = tmp_path / "hub" / "models--owner--pocket" / "snapshots" / "main"
+    snapshot.mkdir(parents=True)
+    (snapshot / "pocket-Q4_0.gguf").write_bytes(b"GGUF")
+    with open_page(start_node(), "#/models") as page:
+        first = page.get_by_role("list", name="Models to get").locator("li").first
+        expect(first).to_contain_text("already here, in Hugging Face cache")
+        first.get_by_role("button", name="Use pocket").click()
+        expect(page.get_by_role("button", name="Delete pocket")).to_be_visible()
+        page.get_by_role("listitem").filter(has_text="owner/pocket").get_by_role("link", name="Chat").click()
+        expect(page.get_by_role("combobox", name="Model")).to_have_value("owner/pocket")
 
 
 def test_a_failed_pull_has_a_button_that_tries_again(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -233,8 +250,8 @@ def test_the_invitation_notices_the_new_node(start_node: Callable[..., Any], ope
             Warned("another mesh (f00d) is nearby; run `meshinfer join <b>`", time.time(), time.time())
         )
         expect(page.get_by_role("list", name="Warnings")).to_contain_text("Another mesh (f00d) is nearby")
-        expect(page.get_by_role("list", name="Warnings").locator("code")).to_have_text("meshinfer join <b>")
-        expect(page.get_by_role("button", name="Copy the command")).to_be_visible()
+        expect(page.get_by_role("list", name="Warnings").locator("details code")).to_have_text("meshinfer join <b>")
+        expect(page.get_by_role("button", name="Copy meshinfer join <b>")).to_be_visible()
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name="carol"))
         expect(page.get_by_text("carol joined.")).to_be_visible()
 

@@ -18,7 +18,6 @@ from meshinfer.testing.agent_group import agent_group
 from meshinfer.testing.machines import OneMachine
 from meshinfer.testing.small_model import small_model_store
 
-
 QUESTION = "Give me five good uses for an old laptop, as a numbered list."
 LONG_MS = 120_000
 

@@ -29,7 +29,7 @@ export function AddNode({ atOnce }) {
     <h2>Add a node</h2>
     <p>Another laptop in this network adds its memory to the mesh.</p>
     ${!invitation && html`<button type="button" class="primary" onClick=${show}>Show the join code</button>`}
-    <${Problem} ...${failure} fix=${failure?.error.code === "forbidden" ? { label: "Copy the command that shows it", copy: "meshinfer invite" } : undefined} />
+    <${Problem} ...${failure} fix=${failure?.error.code === "forbidden" ? { copy: "meshinfer invite" } : undefined} />
     ${
       invitation &&
       html`<div class="card invitation">

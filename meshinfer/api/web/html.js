@@ -28,10 +28,12 @@ const WORDING = [
   [/--context (\d+)/g, "$1 tokens of context"],
   [/--context/g, "the context"],
   [/--concurrency/g, "the number of answers at once"],
-  [/\bseat (\d+)/gi, (_, index) => `part ${Number(index) + 1}`],
-  [/\bseat(s?)\b/gi, "model part$1"],
-  [/\binstance [0-9a-f]{8,}\b/gi, "the model"],
-  [/\bepoch(s?)(?: \d+)?\b/gi, "placement$1"],
+  // Whole words only: models have names such as `llama-epoch-3`.
+  [/(?<!\S)instance [0-9a-f]{16}(?: epoch \d+)?/g, "the model"],
+  [/(?<!\S)seat (\d+)/g, (_, index) => `part ${Number(index) + 1}`],
+  [/(?<!\S)seat(s?)(?![\w/-])/g, "model part$1"],
+  [/(?<!\S)epoch \d+/g, "a placement"],
+  [/(?<!\S)epoch(?![\w/-])/g, "placement"],
 ];
 
 /**

@@ -1,7 +1,7 @@
 // The nodes and links: as a picture, as a table, and what has changed.
 
 import { ago, bandwidth, bytes, count, percent, seconds } from "./format.js";
-import { html, useEffect, useState } from "./html.js";
+import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { Losses } from "./losses.js";
@@ -60,7 +60,7 @@ export function Mesh() {
     <section>
       <h2>What happened</h2>
       ${news.length === 0 && html`<p class="empty">Nothing since you opened this page.</p>`}
-      <ol class="news" aria-live="polite">${news.map((one) => html`<li key=${one.at + one.text}><time>${new Date(one.at * 1000).toLocaleTimeString()}</time>${one.text}</li>`)}</ol>
+      <ol class="news" aria-live="polite">${news.map((one) => html`<li key=${one.at + one.text}><time>${new Date(one.at * 1000).toLocaleTimeString()}</time>${said(one.text)}</li>`)}</ol>
     </section>
     <p class="hint">meshinfer ${version}</p>
   </div>`;

@@ -6,8 +6,8 @@ import { html, said, useState } from "./html.js";
 import { Icon } from "./icons.js";
 
 export const ADD_NODE = { label: "Add a laptop", href: "#/connect/add" };
-export const SEE_MODELS = { label: "Choose another model", href: "#/models" };
-export const DOCTOR = { label: "Copy the command that checks it", copy: "meshinfer doctor" };
+const SEE_MODELS = { label: "Choose another model", href: "#/models" };
+const DOCTOR = { copy: "meshinfer doctor" };
 
 /** By error code (api/errors.py): the sentence, given the model's name, and the fix unless that is to try again. */
 const KNOWN = {
@@ -26,7 +26,7 @@ const KNOWN = {
   protocol_error: [() => "Two nodes do not understand each other.", DOCTOR],
   internal: [() => "This node had an internal error."],
 };
-const INTERNAL_WORDS = /\b(seats?|epochs?|instances?|leases?|runners?)\b/i;
+const INTERNAL_WORDS = /(?<!\S)(seat|epoch|instance|lease|runner)s?(?![\w/-])/;
 
 function known({ code, message }) {
   return KNOWN[code === "no_room" && /\bdisk\b/.test(message) ? "no_disk" : code] ?? [];
@@ -45,8 +45,8 @@ function firstSentence(message) {
 }
 
 /**
- * `error`: `{message, code}`. `sentence` and `fix` replace those that follow from it; a fix is `{label}` with one of `href`, `act`
- * and `copy`. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
+ * `error`: `{message, code}`. `sentence` and `fix` replace those that follow from it; a fix is `{label, href}`, `{label, act}` or
+ * `{copy}` with a command. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
  */
 export function Problem({ error, model, sentence, fix, retry, role = "alert", children }) {
   if (!error) return null;
@@ -55,7 +55,7 @@ export function Problem({ error, model, sentence, fix, retry, role = "alert", ch
   const own = firstSentence(message);
   const shown = sentence ?? words?.(model ? shortModel(model) : "this model") ?? (INTERNAL_WORDS.test(own) ? "The mesh could not do this right now." : own);
   const command = message.match(/`(meshinfer [^`]+)`/)?.[1];
-  const chosen = fix ?? usualFix ?? (retry ? { label: "Try again", act: retry } : command ? { label: "Copy the command", copy: command } : DOCTOR);
+  const chosen = fix ?? usualFix ?? (retry ? { label: "Try again", act: retry } : command ? { copy: command } : DOCTOR);
   const hasMore = shown.replace(/\.$/, "") !== message.replace(/\.$/, "");
   return html`<div class="problem" role=${role}>
     <${Icon} name="warning" />
@@ -66,7 +66,7 @@ export function Problem({ error, model, sentence, fix, retry, role = "alert", ch
 }
 
 function Fix({ label, href, act, copy }) {
-  if (copy) return html`<${Copy} text=${copy} label=${label} look="" />`;
+  if (copy) return html`<${Copy} text=${copy} label=${html`Copy <code>${copy}</code>`} look="" />`;
   return href ? html`<a class="button" href=${href}>${label}</a>` : html`<button type="button" onClick=${() => act()}>${label}</button>`;
 }
 
