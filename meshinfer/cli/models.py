@@ -91,10 +91,11 @@ def list_models(
         for model_id in sorted({*elsewhere, *(each["model_id"] for each in transfers)} - named)
     ]
     for found in not_stored(store):
-        row = next((row for row in rows if row["id"] == found.model_id), None)
-        if row is None:
-            row = {"id": found.model_id, "alias": "", "held": False, "partial_bytes": 0, "nodes": [], "about": ""}
-            rows.append(row)
+        if all(row["id"] != found.model_id for row in rows):
+            rows.append(
+                {"id": found.model_id, "alias": "", "held": False, "partial_bytes": 0, "nodes": [], "about": ""}
+            )
+        row = next(row for row in rows if row["id"] == found.model_id)
         row["size_bytes"] = found.size_bytes
         row["found"] = {"name": found.name, "program": found.program, "path": str(found.path), "problem": found.problem}
     rows.sort(key=lambda row: (not row["held"], "found" not in row))

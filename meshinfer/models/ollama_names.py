@@ -27,7 +27,7 @@ _SAME_MODEL = re.compile(
 def models_named(name: str, model_ids: Iterable[ModelId]) -> list[ModelId]:
     """Those of `model_ids` that `name` can mean."""
     model_ids = list(model_ids)
-    if (own := ollama_id(name)) in model_ids:
+    if (own := ollama_id(name)) and own in model_ids:
         return [own]
     wanted = _words(name.removesuffix(LATEST))
     return [model_id for model_id in model_ids if wanted and _matches(wanted, _words(model_id.rpartition("/")[2]))]
