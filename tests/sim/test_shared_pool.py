@@ -1,35 +1,45 @@
-"""Requests that outgrow a KV pool together are all answered in full."""
+"""The simulated engine shares its KV pool as real runners do."""
 
 from __future__ import annotations
 
-import trio
 from whole_agents import cluster_of_small_model, place, simulate
 
+from meshinfer.base.ids import SessionId
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.fake_channel import FakeChannel
+from meshinfer.wire.records import OpenSession, Prefilled, Sampling, Token
 
 
 def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded() -> None:
+    """The sessions are opened directly, because an origin would let the pool grow."""
+
     async def scenario(cluster: Cluster) -> None:
-        first, _, origin = cluster.nodes
-        workload = Workload(64, 4)
-        await place(cluster, origin, first, workload)
-        (runner,) = cluster.fabric.runners
+        node, origin = cluster.nodes
+        await place(cluster, origin, node, Workload(64, 4))
+        (instance,), (runner,) = origin.instances(), cluster.fabric.runners
 
         def witness(_step: Step) -> None:
-            assert runner.seat is not None
-            assert sum(runner.held.values()) <= runner.seat.placement.pool_tokens
-
-        async def ask(number: int) -> None:
-            request = cluster.request((number,) * 10, tokens=150, seed=number, workload=workload)
-            assert await cluster.ask(origin, request) == exact_answer((number,) * 10, number, 150)
+            assert sum(runner.held.values()) <= 256
 
         cluster.fabric.witness = witness
-        async with trio.open_nursery() as clients:
-            for number in range(5):
-                clients.start_soon(ask, number)
+        channel = FakeChannel(runner, origin.node_id)
+        answers: dict[str, list[int]] = {str(number): [] for number in range(5)}
+        for name in answers:
+            terms = instance.instance_id, instance.epoch, (int(name),) * 10, 0, 150, (), Sampling(seed=7)
+            await channel.send(OpenSession(SessionId(name), *terms))
+        waited: set[str] = set()
+        while any(len(tokens) < 150 for tokens in answers.values()):
+            record = await channel.receive()
+            if isinstance(record, Token):
+                answers[record.session_id].append(record.token_id)
+            else:
+                assert isinstance(record, Prefilled)
+                waited.add(record.session_id)
+        assert answers == {name: list(exact_answer((int(name),) * 10, 7, 150)) for name in answers}
         assert runner.preemptions > 0
+        assert 0 < len(waited) < 5
 
-    simulate(cluster_of_small_model(), scenario, 3)
+    simulate(cluster_of_small_model(), scenario, 2)
