@@ -149,6 +149,10 @@ class Scenario:
     origin itself."""
     clients: int = 3
     """Number of concurrent clients."""
+    grows: bool = False
+    """The KV cache pool is too small at first, and grows while other answers run."""
+    evicts: bool = False
+    """Every other client, the first among them, asks for a second model. Memory holds only one of the two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,6 +290,25 @@ def scenarios() -> tuple[Scenario, ...]:
     found.append(Scenario("kill middle, and the model fits nowhere", lost, nodes=3, ends="error"))
     lost = (Fault("kill", "first"), Fault("kill", "middle"))
     found.append(Scenario("kill first and middle at once, and the model fits nowhere", lost, nodes=3, ends="error"))
+    return tuple(found)
+
+
+def memory_scenarios() -> tuple[Scenario, ...]:
+    """Faults while pools grow and models are evicted. They need exact sizes of memory, so only the simulation plays them."""
+    moments: tuple[Moment, ...] = ("prefill", "placing", "token k")
+    parts: tuple[Part, ...] = ("first", "last", "planner")
+    faults = [Fault("kill", part, moment) for part in parts for moment in moments]
+    faults += [Fault("stop", part, moment, 10.0) for part in parts for moment in moments]
+    faults += [Fault("kill runner", "middle", "prefill"), Fault("leave", "first"), Fault("leave", "middle", "placing")]
+    faults += [Fault("cut off", "middle", "placing", 10.0), Fault("kill", "origin", "placing")]
+    found: list[Scenario] = []
+    for fault in faults:
+        name = f"{fault.deed} {fault.part} at {fault.moment}"
+        found += [
+            Scenario(f"growing pool: {name}", (fault,), grows=True),
+            Scenario(f"two models take turns: {name}", (fault,), evicts=True, clients=4),
+            Scenario(f"two models with growing pools: {name}", (fault,), grows=True, evicts=True, clients=4),
+        ]
     return tuple(found)
 
 

@@ -15,7 +15,7 @@ import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from typing import Any
 from unittest import mock
@@ -23,7 +23,7 @@ from unittest import mock
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import InstanceId, NodeId, SessionId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.requests import Finished, Generated, Waiting
@@ -66,6 +66,11 @@ LONG_TOKENS = 600
 PROMPT_TOKENS = 8
 WORKLOAD = Workload(context_tokens=PROMPT_TOKENS + LONG_TOKENS, concurrency=3)
 """Enough concurrency for all clients of most scenarios. With four, no plan has three stages."""
+SMALL_WORKLOAD = Workload(context_tokens=8, concurrency=3)
+"""The pool with which a scenario that `grows` begins: it holds a prompt, and no answer."""
+LONG_PROMPT_TOKENS = 800
+"""The first prompt of such a scenario. The pool grows for it from any size that the other answers need."""
+SECOND_MODEL = ModelId("phantom/second")
 DEADLINE_SECONDS = 120.0
 REST_SECONDS = 5.0
 """Time after the last answer and fault within which the nodes must return to their previous state."""
@@ -111,7 +116,10 @@ def play(
         rng = random.Random(f"{scenario.name} {seed}")  # noqa: S311 - it replays
         model = model_card((8 * MIB,) * 8, tensor_degrees=(scenario.stages,) if form.strategy == "tensor" else ())
         channels = () if form.channel == DIRECT else (form.channel,)
-        cluster = Cluster(rng, memory_bytes=NODE_BYTES, speed=SPEED, clocks=clocks, model=model, mlx_channels=channels)
+        others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
+        cluster = Cluster(
+            rng, memory_bytes=NODE_BYTES, speed=SPEED, clocks=clocks, model=model, others=others, mlx_channels=channels
+        )
         cluster.network.tell = tell
         async with cluster.running(scenario.nodes):
             return await _Run(scenario, seed, cluster, rng, form).play()
@@ -174,6 +182,7 @@ class StepWitness:
 class _Run:
     def __init__(self, scenario: Scenario, seed: int, cluster: Cluster, rng: random.Random, form: Form) -> None:
         self.scenario, self.seed, self.cluster, self.rng, self.form = scenario, seed, cluster, rng, form
+        self.workload = SMALL_WORKLOAD if scenario.grows else WORKLOAD
         self.witness = StepWitness(cluster)
         self.dead: set[NodeId] = set()
         """Killed nodes that were not restarted."""
@@ -202,9 +211,9 @@ class _Run:
         serving = cluster.nodes[0].serving
         with cluster.nodes[0].clocks.worn():
             wish = Constraints(strategy=self.form.strategy, channel=self.form.channel)
-            preview = await serving.planner.preview(cluster.model.model_id, WORKLOAD, wish)
+            preview = await serving.planner.preview(cluster.model.model_id, self.workload, wish)
             wanted = rng.choice([plan for plan in preview.plans if len(plan.placement.seats) == self.scenario.stages])
-            ask = Place(cluster.model.model_id, WORKLOAD, Constraints(), wanted.placement)
+            ask = Place(cluster.model.model_id, self.workload, Constraints(), wanted.placement)
             placed = await serving.planner_client.place(ask)
         await cluster.until(lambda: all([i.state for i in n.instances()] == ["ready"] for n in cluster.nodes))
         self.cast = Roles(
@@ -276,7 +285,8 @@ class _Run:
     # --- the clients ----------------------------------------------------------------------------
 
     async def _client(self, index: int, origin: SimNode, count: int) -> None:
-        prompt = tuple(range(index, index + PROMPT_TOKENS))
+        is_long = self.scenario.grows and index == 0
+        prompt = tuple(range(index, index + (LONG_PROMPT_TOKENS if is_long else PROMPT_TOKENS)))
         seed = self.seed + index
         name = CLIENTS[index]
         if index:
@@ -290,7 +300,10 @@ class _Run:
 
     async def _ask(self, answer: ObservedAnswer, origin: SimNode, prompt: tuple[int, ...], seed: int) -> None:
         """Ask and record the events of the answer, as the HTTP API would."""
-        request = self.cluster.request(prompt, len(answer.expected), seed, DEADLINE_SECONDS, workload=WORKLOAD)
+        model_id = SECOND_MODEL if self.scenario.evicts and answer.client in CLIENTS[::2] else None
+        request = self.cluster.request(
+            prompt, len(answer.expected), seed, DEADLINE_SECONDS, model_id=model_id, workload=self.workload
+        )
         if answer.client == "first":
             self._session = request.session_id
         with origin.clocks.worn(), trio.CancelScope() as connection:
