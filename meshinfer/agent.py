@@ -38,6 +38,7 @@ from meshinfer.models.pull_notes import running_pulls
 from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
+from meshinfer.models.versions import announced_versions
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, measure_machine
 from meshinfer.serving.machine.mlx_channels import mlx_channels
@@ -142,7 +143,7 @@ async def run_agent(
     map_large_blocks()
     sys.setswitchinterval(SWITCH_SECONDS)
     warnings = RecentWarnings()
-    with warnings.listening(), one_agent(settings.home), listen(settings) as listener:
+    with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:
         membership = await trio.to_thread.run_sync(
             partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
         )
@@ -153,8 +154,8 @@ async def run_agent(
             settings.memory_reserve,
             limit_follows=settings.memory_limit_follows,
         )
-        store = ModelStore(settings.models_path)
-        parts = PartStore(settings.models_path)
+        store = ModelStore(settings.models_path, settings.home)
+        parts = PartStore(settings.models_path, settings.home)
         transfers = Transfers()
         shared_port = SharedPort()
         transport = Libp2pTransport(
@@ -376,11 +377,11 @@ def _make_serving(
 
     async def get_model(model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         await files.get(model_id, progress)
-        await _announce_models(own_card, store)
+        await _announce_models(own_card, store, parts)
 
     async def remove_model(model_id: ModelId) -> None:
         await trio.to_thread.run_sync(store.remove, model_id)
-        await _announce_models(own_card, store)
+        await _announce_models(own_card, store, parts)
 
     spreading = Spreading(this_node, partial(serving.planner.preview, pulls=True), files, exchange, store, get_model)
     pulls = Pulls(get_model, transfers, spreading.spread)
@@ -421,6 +422,7 @@ def _first_card(
         encodes_activations=True,
         load=0.0,
         models=_shown(store.held()),
+        versions=announced_versions(store, parts),
         parts=_parts_beside(store.held(), parts.announced_parts()),
         rank_parts=_parts_beside(store.held(), parts.announced_rank_parts()),
     )
@@ -434,9 +436,10 @@ def _shown(held: tuple[HeldModel, ...]) -> tuple[HeldModel, ...]:
     return held[:MODELS_ON_CARD]
 
 
-async def _announce_models(own_card: OwnCard, store: ModelStore) -> None:
+async def _announce_models(own_card: OwnCard, store: ModelStore, parts: PartStore) -> None:
     """Announce a change of the stored models now, so that nodes that wait for it can use it."""
-    own_card.update(models=_shown(await trio.to_thread.run_sync(store.held)))
+    versions = await trio.to_thread.run_sync(announced_versions, store, parts)
+    own_card.update(models=_shown(await trio.to_thread.run_sync(store.held)), versions=versions)
 
 
 def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> tuple[HeldPart, ...]:
@@ -465,13 +468,14 @@ async def _look_around(own_card: OwnCard, store: ModelStore, parts: PartStore, t
         held = await trio.to_thread.run_sync(store.held)
         here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
         of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
+        versions = await trio.to_thread.run_sync(announced_versions, store, parts)
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
         # In one change, because a complete model may have become a part.
         models = {"models": _shown(held)} if held != known else {}
         known = held
         shown = tuple(reports.values())[:TRANSFERS_ON_CARD]
-        own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, **models)
+        own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, versions=versions, **models)
         in_use = {placement.model_digest for placement in own_card.card.placements}
         disk_free_bytes = quantise(await trio.to_thread.run_sync(parts.free_bytes, in_use))
         own_card.update(disk_free_bytes=int(disk_free_bytes))

@@ -112,6 +112,8 @@ RENAMED = {
     "serving.placing:PLACING_TRIES": "serving.sessions.attempts:PLACING_TRIES",
     "serving.sessions:FAILING_SECONDS": "serving.sessions.attempts:FAILING_SECONDS",
     "serving.sessions:LESS_ROOM_SECONDS": "retired:LESS_ROOM_SECONDS",
+    "pipeline.first_stage:CHUNK_SHARE": "pipeline.chunk_size:CHUNK_SHARE",
+    "pipeline.first_stage:MIN_CHUNK_TOKENS": "pipeline.chunk_size:MIN_CHUNK_TOKENS",
     "serving.sessions.attempts:LESS_ROOM_SECONDS": "retired:LESS_ROOM_SECONDS",
     "serving.sessions:LOOK_SECONDS": "serving.sessions.answering:SILENCE_POLL_SECONDS",
     "serving.sessions:MAX_FAILURES": "serving.sessions.attempts:MAX_FAILURES",

@@ -48,6 +48,7 @@ from meshinfer.api.previews import (
     preview_to_json,
     refusal_to_json,
 )
+from meshinfer.api.pulling import take_found_model
 from meshinfer.api.validation import bad_parameter, what_is
 from meshinfer.base.errors import (
     BadInput,
@@ -318,7 +319,9 @@ class ControlApi:
             await self._check_draft(placement.model_id, placement.draft)
             workload, replaces = _workload_of(placement), body.get("replace", False)
             return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
-        return await self._places_for(_parse_options(body), self._backend.model_card)
+        options = _parse_options(body)
+        await take_found_model(self._backend, options.model_id)
+        return await self._places_for(options, self._backend.model_card)
 
     async def _places_for(
         self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]

@@ -196,6 +196,10 @@ class ThisNode:
     def instances_of(self, model_id: ModelId) -> list[Instance]:
         return [instance for instance in self.instances() if instance.placement.model_id == model_id]
 
+    def is_outdated(self, instance: Instance) -> bool:
+        """Whether a pull has replaced its weights. It then only finishes the answers that it has begun."""
+        return self.model_cards.is_replaced(instance.placement)
+
     def is_usable(self, instance: Instance, avoid: Iterable[NodeId] = ()) -> bool:
         """Whether it is not broken and none of its nodes is silent: such an instance is repaired, not waited for."""
         return instance.state != "broken" and self.is_reached(instance.placement, avoid)

@@ -4,6 +4,7 @@
     that instance has been idle for a minute                   it is freed
     a model has been idle for the `--keep-alive` of a node     it is unloaded, unless a node pins it
     … or for as long as the latest request that said so
+    a pull has replaced the weights of an idle instance        it is freed
 
 The node of an instance's first stage decides about it, because it knows at once how many sessions run and wait there. An
 additional instance is freed by the node that had it placed; if that node is lost, it stays like any other.
@@ -139,6 +140,8 @@ class Demand:
 
     def _is_unneeded(self, instance: Instance, use: Use, instances: Sequence[Instance], now: float) -> bool:
         model_id = instance.placement.model_id
+        if use.is_idle_for(0, now) and self._this_node.is_outdated(instance):
+            return True
         if instance.instance_id in self._added and use.is_idle_for(SPARE_SECONDS, now):
             others = (each for each in instances if each.instance_id != instance.instance_id)
             return any(each.state == "ready" and each.placement.model_id == model_id for each in others)

@@ -23,7 +23,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.errors import MeshinferError, NoRoom, UnknownModel
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.plan import Preview
@@ -68,9 +68,9 @@ class Eviction:
     # --- the origin -----------------------------------------------------------------------------
 
     def evictable(self, model_id: ModelId) -> list[Instance]:
-        """Instances that may have to make way for a model: those of other models that no node pins."""
-        pinned = self._this_node.pinned()
-        return [each for each in self._others(model_id) if each.placement.model_id not in pinned]
+        """Instances that may have to make way for a model: outdated ones, and those of models that no node pins."""
+        pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
+        return [each for each in self._others(model_id) if each.placement.model_id not in pinned or is_outdated(each)]
 
     def holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
         """The instances of other models that hold memory, with their epochs."""
@@ -141,11 +141,12 @@ class Eviction:
             )
 
     def _others(self, model_id: ModelId) -> list[Instance]:
-        """Instances of other models that hold memory."""
+        """Instances that hold memory and cannot serve new requests for this model."""
         return [
             each
             for each in self._this_node.instances()
-            if each.placement.model_id != model_id and any(report and report.promised_bytes for report in each.reports)
+            if (each.placement.model_id != model_id or self._this_node.is_outdated(each))
+            and any(report and report.promised_bytes for report in each.reports)
         ]
 
     async def _fewest(self, ask: Place, in_order: Sequence[Instance]) -> list[Instance] | None:
@@ -160,7 +161,7 @@ class Eviction:
         return chosen
 
     async def _idle_times(self, instances: Sequence[Instance]) -> dict[InstanceId, IdleTime]:
-        """Omits instances whose first stage does not answer."""
+        """Omits instances whose first stage does not know eviction."""
         found: dict[InstanceId, IdleTime] = {}
 
         async def ask(instance: Instance) -> None:
@@ -180,7 +181,9 @@ class Eviction:
         call = partial(self._this_node.mesh.call, node, method, encode(ref), timeout)
         try:
             return decode(IdleTime, await while_within_reach(self._this_node, node, call))
-        except MeshinferError as error:  # lost, or of a release without eviction
+        except (PeerLost, DeadlineExceeded):  # it answers soon, or the instance breaks and frees its memory
+            return IdleTime(is_idle=False)
+        except MeshinferError as error:  # a release without eviction
             log.info("%s cannot be evicted now: %s", instance.placement.model_id, error)
             return None
 

@@ -86,6 +86,8 @@ class InstanceChoice:
         """
         order = {"ready": 0, "loading": 1, "placing": 2, "broken": 3}
         known = self._this_node.instances_of(model_id)
+        if begun is None:
+            known = [each for each in known if not self._this_node.is_outdated(each)]
         return min(
             (each for each in known if not self._is_deleted(each)),
             key=lambda instance: (

@@ -186,7 +186,7 @@ class PlannerClient:
         if not evicts:
             return await self._first_that_fits(asks)
         model_id = asks[0].model_id
-        for _ in range(EVICTION_ROUNDS):
+        for rounds_left in reversed(range(EVICTION_ROUNDS)):
             before = self.eviction.holders(model_id)
             try:
                 return await self._first_that_fits(asks[:sparing])
@@ -198,7 +198,8 @@ class PlannerClient:
                 with suppress(NoRoom):
                     return await self.place(found[0])
                 await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
-            if self.eviction.holders(model_id) == before:
+            # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
+            if self.eviction.holders(model_id) == before and not (found and before and rounds_left):
                 raise failure
         rivals = self.eviction.evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)

@@ -177,8 +177,9 @@ class PlannerService:
         replaced = self.replaceable(ask.model_id) if ask.replaces else []
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
         freed = [each.instance_id for each in (*replaced, *evicted)]
+        silent = self._this_node.mesh.doubtful()
         try:
-            return bool((await self._candidates.best_first(ask, card, instance_id, None, frozenset(), freed))[0])
+            return bool((await self._candidates.best_first(ask, card, instance_id, None, silent, freed))[0])
         except NoRoom:  # only with nodes in back-off
             return False
 
@@ -518,7 +519,8 @@ class PlannerService:
     def _usable_instance(self, ask: Place) -> Instance | None:
         """An instance in the view that satisfies `ask` and is not broken."""
         for instance in self._not_deleted(ask.model_id):
-            if satisfies(instance.placement, ask) and self._this_node.is_usable(instance, ask.out_of_reach):
+            is_usable = self._this_node.is_usable(instance, ask.out_of_reach)
+            if is_usable and satisfies(instance.placement, ask) and not self._this_node.is_outdated(instance):
                 return instance
         return None
 

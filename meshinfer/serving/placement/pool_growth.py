@@ -89,7 +89,7 @@ class PoolGrowth:
         if is_needed and tokens > limit:
             raise BadInput(f"the conversation has {tokens} tokens", expected=f"at most {limit}", do="shorten it")
         async with self._growing.hold(model_id):
-            running = self._planner.replaceable(model_id)
+            running = [each for each in self._planner.replaceable(model_id) if not self._this_node.is_outdated(each)]
             if not running or any(each.placement.pool_tokens >= tokens for each in running):
                 return
             same_seats, anywhere = _asks(running[0].placement, tokens, limit, avoid)

@@ -57,6 +57,7 @@ class RememberedLoads:
         self._pinned = set(this_node.settings.pinned_models)
         """Pinned models that the user has not unloaded since the start."""
         self._changed = trio.Event()
+        self._unsaved = trio.Event()
         self._writing = trio.Lock()
 
     def options_for(self, model_id: ModelId) -> Place | None:
@@ -69,22 +70,35 @@ class RememberedLoads:
         self._changed.set()
         await self._write()
 
-    async def deleted(self, deletion: Deletion) -> None:
+    def deleted(self, deletion: Deletion) -> None:
         """Call this for every deletion of an instance."""
         for model_id in {*self._loads, *self._pinned}:
             if deletion.instance_id not in (instance_id_for(model_id, replica) for replica in range(REPLICAS)):
                 continue
-            has_other = any(each.instance_id != deletion.instance_id for each in self._serving(model_id))
-            if has_other and deletion.is_automatic:
+            # The model stays wanted if another instance serves it, or if a pull has replaced this one's weights.
+            if deletion.is_automatic and any(
+                each.instance_id != deletion.instance_id or self._this_node.is_outdated(each)
+                for each in self._serving(model_id)
+            ):
                 continue
-            self._pinned.discard(model_id)
+            if not deletion.is_automatic:
+                self._pinned.discard(model_id)
             if load := self._loads.pop(model_id, None):
                 if deletion.is_automatic:
                     self._loads[model_id] = replace(load, is_wanted=False)
-                await self._write()
+                self._unsaved.set()
 
     async def run(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         """Call `load` for wanted models that have no instance, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_loaded, load)
+            while True:
+                await self._unsaved.wait()
+                self._unsaved = trio.Event()
+                with trio.CancelScope(shield=True):  # the agent may end right after an unload
+                    await self._write()
+
+    async def _keep_loaded(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         watch = self._this_node.mesh.changes()
         missing_since: dict[ModelId, float] = {}
         tried_with: dict[ModelId, Hashable] = {}

@@ -57,7 +57,11 @@ class Repairs:
 
     def _should_repair(self, instance: Instance) -> bool:
         elected = elect(instance.placement.model_id, self._this_node.staying())[:1]
-        return instance.state == "broken" and elected == (self._this_node.node_id,)
+        return (
+            instance.state == "broken"
+            and elected == (self._this_node.node_id,)
+            and not self._this_node.is_outdated(instance)
+        )
 
     async def _repair(self, instance: Instance) -> None:
         try:

@@ -62,6 +62,8 @@ SLOWEST_WARM_UP_BYTES_PER_SECOND = 18e6
 """The warm-up step may take longer if the runner's weights, read at this rate, take longer: 10 s for the largest stage
 of smollm2-135m (180 MB), 167 s for 3 GB. Raising it ends healthy runners of large layers on slow machines, in each
 epoch."""
+SLOWEST_COPY_BYTES_PER_SECOND = 500e6
+"""A KV cache is copied into new memory when it grows, joins a batch or is truncated: 16 s for 8 GB."""
 STUCK_BEATS = 5
 """Number of heartbeats that must report the step as too long; late ones do not count. A runner that was stopped in the
 middle of a step finishes it within these 1.25 s. With the lower bound above, a hang is detected after 1.75 to 2 s,
@@ -166,13 +168,17 @@ def _allowed_seconds(heartbeat: Heartbeat) -> float:
     A healthy step takes no longer than any of these:
     - a usual decode step for each prompt token that it reads, or a single one if it samples;
     - the longest prompt step so far, scaled up if this one reads more tokens. It also bounds the first decode step.
+
+    Both grow with the tokens that the step attends to. Any step may also copy the KV cache.
     """
     expected: list[float] = []
     if heartbeat.step_seconds:
-        expected.append(heartbeat.step_seconds * max(1, heartbeat.busy_tokens))
+        expected.append(heartbeat.step_seconds * max(1, heartbeat.busy_tokens) * heartbeat.decode_factor)
     if heartbeat.prompt_tokens and (heartbeat.busy_tokens or not expected):
-        expected.append(heartbeat.prompt_seconds * max(1.0, heartbeat.busy_tokens / heartbeat.prompt_tokens))
+        work = heartbeat.prompt_factor * max(1, heartbeat.busy_tokens) / heartbeat.prompt_tokens
+        expected.append(heartbeat.prompt_seconds * max(1.0, work))
     if not expected:
         return max(STUCK_UNMEASURED_SECONDS, heartbeat.active_bytes / SLOWEST_WARM_UP_BYTES_PER_SECOND)
     floor = STUCK_FLOOR_SECONDS if heartbeat.step_seconds else STUCK_FIRST_FLOOR_SECONDS
-    return max(floor, STUCK_FACTOR * min(expected))
+    copy_seconds = (heartbeat.cache_bytes + heartbeat.kept_bytes) / SLOWEST_COPY_BYTES_PER_SECOND
+    return max(floor, STUCK_FACTOR * min(expected) + copy_seconds)

@@ -320,7 +320,8 @@ class SeatRunners:
         micro_batches = predicted.micro_batches
         if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
             micro_batches = min(micro_batches, len(placement.stages))
-        return StepsInFlight(micro_batches, predicted.chunks_in_flight)
+        fuses = not any(topology.by_id[node].arithmetic.converts_weights for node in placement.node_ids)
+        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses)
 
     # --- messages and checks of runners ----------------------------------------------------------
 

@@ -10,7 +10,7 @@ A planner calls it over the network, or directly if it is this node.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 
 import trio
 
@@ -61,7 +61,7 @@ class SeatService:
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
         self._announcements = SeatAnnouncements()
-        self.on_deletion: Callable[[Deletion], Awaitable[None]] | None = None
+        self.on_deletion: Callable[[Deletion], None] | None = None
         """Called for each deletion of an instance, also of one without seats here."""
         for method, handler in (
             (LEASE, self._on_lease),
@@ -137,9 +137,9 @@ class SeatService:
     async def delete(self, deletion: Deletion) -> Done:
         """Free all seats of an instance. When this returns, their memory is free, and no repair can restore it."""
         freed, effects = self._ledger.delete(deletion, trio.current_time())
-        await self.runners.perform(effects)
         if self.on_deletion is not None:
-            await self.on_deletion(deletion)
+            self.on_deletion(deletion)
+        await self.runners.perform(effects)
         return Done(freed)
 
     def is_deleted(self, instance_id: InstanceId, begun_epoch: int) -> bool:
