@@ -31,6 +31,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Literal, NoReturn
 
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.transport.secret_files import MAX_SECRET_BYTES, read_secret, write_secret
 
@@ -211,7 +212,7 @@ def remembered_code(home: Path) -> JoinCode | None:
         BadInput: its file is damaged or can be read by others.
     """
     content = read_secret(home / _CODE_FILE)
-    return None if content is None else _parse(content.decode(errors="replace"), str(home / _CODE_FILE))
+    return None if content is None else _parse(decode_text(content), str(home / _CODE_FILE))
 
 
 def _member(code: JoinCode, source: Literal["made", "home", "file", "environment"]) -> OwnMesh:
@@ -228,7 +229,7 @@ def _code_in_file(path: Path) -> JoinCode:
     if mode & stat.S_IROTH:
         # Only a warning, because secrets that an orchestrator mounts into a container often have mode 0444.
         log.warning("%s can be read by every user of this machine; `chmod 600` it unless that is meant", path)
-    return _parse(content.decode(errors="replace"), str(path))
+    return _parse(decode_text(content), str(path))
 
 
 def _parse(text: str, place: str) -> JoinCode:
