@@ -145,6 +145,7 @@ class PullAnswer(TypedDict):
     total_bytes: int
     bytes_per_second: int
     failure: str | None
+    failure_code: NotRequired[str | None]
 
 
 class PullsAnswer(TypedDict):

@@ -28,6 +28,7 @@ from meshinfer.testing.chaos import (
     answer_violations,
     faults_not_made,
     holder_now,
+    memory_scenarios,
     rest_violations,
     scenarios,
 )
@@ -86,7 +87,13 @@ def one_of_each_kind(found: tuple[Scenario, ...]) -> list[Scenario]:
 
 QUICK_FORMS = ("kill first at token k", "hang runner of last")
 
-CHOSEN = one_of_each_kind(SCENARIOS)
+WITH_MEMORY = (
+    "growing pool: kill planner at placing",
+    "two models take turns: stop first at placing",
+    "two models with growing pools: kill first at prefill",
+)
+
+CHOSEN = [*one_of_each_kind(SCENARIOS), *(each for each in memory_scenarios() if each.name in WITH_MEMORY)]
 
 
 @pytest.mark.parametrize("scenario", CHOSEN, ids=[scenario.name for scenario in CHOSEN])

@@ -113,6 +113,7 @@ def test_an_open_ended_answer_ends_where_memory_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         usable = await node.serving.planner_client.growth.usable_context(MODEL.model_id)
+        await trio.sleep(0.01)  # a lone node has only just started
         prompt = (1,) * (usable - 5)
         request = replace(cluster.request(prompt, 1000), is_open_ended=True)
         assert await cluster.ask(node, request) == exact_answer(prompt, 7, 5)

@@ -159,10 +159,15 @@ class PlannerClient:
         return instance
 
     async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
-        """Place a model with the options with which the user has loaded it, or else with any pool that holds `tokens`."""
+        """Place a model with the options with which the user has loaded it, or else with any pool that holds `tokens`.
+
+        Any instance will do that another origin has had placed meanwhile: its pool can grow.
+        """
+        ask = replace(ask, least_pool_tokens=1)
         if not is_repair and (chosen := self.loads.options_for(ask.model_id)):
             try:
-                return await self.place_first([replace(chosen, out_of_reach=ask.out_of_reach)], True)
+                chosen = replace(chosen, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
+                return await self.place_first([chosen], True)
             except (NoRoom, BadInput, UnknownModel) as error:
                 log.info("%s is placed without the options of its last load: %s", ask.model_id, error)
         limit = ask.workload.context_tokens
@@ -231,7 +236,7 @@ class PlannerClient:
             usual = Workload(usual_context(card, settings.context_tokens), settings.concurrency)
             await self._place_for_request(Place(model_id, usual, self._usual_constraints()), 1, is_repair=False)
         elif chosen is not None:
-            await self.place(chosen)
+            await self.place(replace(chosen, least_pool_tokens=1))
 
     def _usual_constraints(self) -> Constraints:
         return Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")
