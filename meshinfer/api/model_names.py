@@ -1,18 +1,22 @@
 """Finds the model of this mesh that a client or a command means. Pure.
 
 People write `gpt2` for `openai-community/gpt2`. Ollama's clients write `llama3.2:1b`, and add `:latest` to names without a tag,
-also when they use OpenAI's protocol.
+also when they use OpenAI's protocol. Commands also accept any unambiguous part of a name. HTTP clients do not: their
+default model must not select another one by accident.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import parse_model_name
+from meshinfer.models.catalogue import NAMED_MODELS, parse_model_name
 from meshinfer.models.ollama_names import LATEST, models_named
+
+_SEPARATORS = re.compile(r"[-_:\s]")
 
 
 def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:
@@ -39,6 +43,29 @@ def mesh_name(name: str, held: Iterable[ModelId]) -> str:
     found = [model_id for model_id in model_ids if model_id.casefold() == exact.casefold()]
     if not found and "/" not in exact:
         found = models_named(exact, model_ids)
+    return _only(name, found) or name
+
+
+def model_with_part(part: str, names: Iterable[str]) -> str | None:
+    """The one of `names` that contains `part`, ignoring case and, if none does then, separators. None if there is none.
+
+    Raises:
+        UnknownModel: several contain it.
+    """
+    wanted, candidates = part.strip().removesuffix(LATEST).casefold(), sorted(set(names))
+    bare = _SEPARATORS.sub("", wanted)
+    if not bare:
+        return None
+    found = (
+        [name for name in candidates if wanted in {name.casefold(), name.rpartition("/")[2].casefold()}]
+        or [name for name in candidates if wanted in name.casefold()]
+        or [name for name in candidates if bare in _SEPARATORS.sub("", name.casefold())]
+    )
+    return _only(part, found)
+
+
+def _only(name: str, found: Sequence[str]) -> str | None:
     if len(found) > 1:
-        raise UnknownModel(f"{name!r} can be {' or '.join(found[:8])}", expected="one of these names")
-    return found[0] if found else name
+        more = f" or {len(found) - NAMED_MODELS} more" if len(found) > NAMED_MODELS else ""
+        raise UnknownModel(f"{name!r} can be {' or '.join(found[:NAMED_MODELS])}{more}", expected="one of these names")
+    return found[0] if found else None

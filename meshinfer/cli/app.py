@@ -12,6 +12,7 @@ from meshinfer.cli import (
     chat,
     config,
     connect,
+    inventory,
     launch,
     leave,
     load,
@@ -26,6 +27,7 @@ from meshinfer.cli import (
     version,
 )
 from meshinfer.cli.bench.command import bench
+from meshinfer.cli.details import is_verbose
 from meshinfer.cli.doctor.command import doctor
 from meshinfer.cli.options import home_named
 from meshinfer.cli.other_words import COMMANDS, MODELS, advice
@@ -84,7 +86,7 @@ class _Commands(_Group):
             show_error(error, None)
             raise typer.Exit(2) from error
         except MeshinferError as error:
-            show_error(error, home_named(ctx))
+            show_error(error, home_named(ctx), verbose=is_verbose(ctx))
             raise typer.Exit(1) from error
         except _UsageError as error:
             raise _explained(error) from error
@@ -102,11 +104,23 @@ app = App(
 )
 
 app.callback()(version.with_version_option)
+app.command(rich_help_panel="Models")(chat.run)
+app.command("pull", rich_help_panel="Models")(models.pull_model)
+app.command("list", rich_help_panel="Models")(inventory.list_usable)
+app.command("ls", hidden=True)(inventory.list_usable)
+app.command(rich_help_panel="Models")(inventory.ps)
+app.command(rich_help_panel="Models")(inventory.show)
+app.command(rich_help_panel="Models")(unload.stop)
+app.command("rm", rich_help_panel="Models")(inventory.remove)
+models.app.command("rm")(inventory.remove)
+models.app.command("ls", hidden=True)(models.list_models)
+app.add_typer(models.app, name="models", cls=_Models, rich_help_panel="Models")
 app.command(rich_help_panel="This node")(up.up)
+app.command("serve", rich_help_panel="This node", help="The same as `up`.")(up.up)
 app.command(rich_help_panel="This node")(leave.leave)
+app.command(rich_help_panel="This node")(leave.restart)
 app.command(rich_help_panel="This node")(membership.join)
 app.command(rich_help_panel="This node")(membership.invite)
-app.add_typer(models.app, name="models", cls=_Models, rich_help_panel="This node")
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
 app.command(rich_help_panel="This node")(doctor)
 app.command(rich_help_panel="This node")(share)

@@ -37,22 +37,31 @@ def agent_url(api: str | None, home: Path | None) -> str:
 
 
 def mesh_model(url: str, api_key: str, name: str) -> str:
-    """The id of the model that `name` means to this agent, as in requests to its API: `gpt2` is `openai-community/gpt2`.
+    """The id of the mesh's model that `name` or this part of a name means: `gpt` is `openai-community/gpt2`.
 
-    `name` itself if the mesh has no such model.
+    If the mesh has no such model: the id that `name` stands for.
 
     Raises:
         NoAgent: there is no agent at `url`.
         UnknownModel: it can mean several models.
     """
-    from meshinfer.api.model_names import mesh_name
+    from meshinfer.cli.model_choice import model_among
+
+    return model_among(name, mesh_model_ids(url, api_key))
+
+
+def mesh_model_ids(url: str, api_key: str) -> list[str]:
+    """The ids of the mesh's models.
+
+    Raises:
+        NoAgent: there is no agent at `url`.
+    """
     from meshinfer.base.errors import MeshinferError
     from meshinfer.cli.agent_client import NoAgent, get
 
     try:
-        held = [model["model_id"] for model in get(url, api_key, "/models")["models"]]
+        return [model["model_id"] for model in get(url, api_key, "/models")["models"]]
     except NoAgent:
         raise
-    except MeshinferError:  # the request that this name is for will say what is wrong
-        return name
-    return mesh_name(name, held)
+    except MeshinferError:  # the request that follows will say what is wrong
+        return []

@@ -57,7 +57,7 @@ def list_settings(context: typer.Context, home: HomeOption = None, as_json: Json
     table = Table("Setting", "Value", "Source", "Description", folds={"Description"})
     for field in sorted(kinds(), key=lambda each: each not in chosen):
         value, source = _effective(field, chosen)
-        summary = about.get(field, "").replace("`", "")
+        summary = about.get(field, "").replace("`", "").partition(". ")[0].rstrip(".")
         style = "bold" if field in chosen else ""
         table.add_row(
             shown_name(field), printable(_text(field, value)) or "-", source, Text(summary, "dim"), style=style
@@ -165,6 +165,7 @@ def _secret(name: str) -> str:
 def _print_notes(home: Path, field: str | None) -> None:
     """Say what keeps a change from having its effect."""
     from meshinfer.cli.agent_client import is_this_machine
+    from meshinfer.cli.background import runs_in_background
     from meshinfer.transport.home_lock import agent_runs
 
     notes: list[str] = []
@@ -179,6 +180,7 @@ def _print_notes(home: Path, field: str | None) -> None:
     except BadInput as error:
         notes.append(str(error))
     if agent_runs(home):
-        notes.append("The running agent keeps its settings until it is restarted.")
+        until = "`meshinfer restart`" if runs_in_background(home) else "it is restarted"
+        notes.append(f"The running agent keeps its settings until {until}.")
     for note in notes:
         err.print(with_home(note, home), style="yellow", soft_wrap=True)

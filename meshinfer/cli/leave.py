@@ -1,8 +1,9 @@
-"""`meshinfer leave`: ends the agent of this node and waits for it."""
+"""`meshinfer leave` and `meshinfer restart`: end the agent of this node and wait for it."""
 
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import DeadlineExceeded, Refused
@@ -25,11 +26,35 @@ def leave(home: HomeOption = None) -> None:
     The same as Ctrl-C in the terminal of `meshinfer up`. If the agent is already leaving, this command only waits for
     it. To end it at once, press Ctrl-C there a second time.
     """
+    end_agent(home_or_default(home))
+    err.print("Left.")
+
+
+def restart(home: HomeOption = None) -> None:
+    """Restart the agent that runs in the background, so that changed settings apply. Starts one if none runs."""
+    from meshinfer.cli.background import restart_agent, runs_in_background
+    from meshinfer.transport.home_lock import agent_runs
+
+    place = home_or_default(home).absolute()
+    if agent_runs(place) and not runs_in_background(place):
+        raise Refused(
+            "this agent belongs to a terminal or to the service, with options of its own",
+            do="press Ctrl-C in that terminal and run `meshinfer up` again, or repeat `meshinfer service install`",
+        )
+    err.print(f"The agent runs in the background, at {restart_agent(place)}.", soft_wrap=True)
+
+
+def end_agent(place: Path) -> None:
+    """End the agent of a home in order, and wait for it.
+
+    Raises:
+        Refused: none runs, or it is another user's.
+        DeadlineExceeded: it does not end.
+    """
     import psutil
 
     from meshinfer.transport.home_lock import pid_of
 
-    place = home_or_default(home)
     pid = pid_of(place)
     if pid is None:
         raise Refused(f"no agent runs in {place}", do="name the home of the agent with --home")
@@ -50,7 +75,6 @@ def leave(home: HomeOption = None) -> None:
                     do=f"`kill -9 {pid}` ends it",
                 )
             time.sleep(LOOK_SECONDS)
-    err.print("Left.")
 
 
 def _is_running(process: psutil.Process) -> bool:

@@ -15,11 +15,14 @@ from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
     ChannelOption,
+    ConcurrencyOption,
+    ContextOption,
     DraftOption,
     HomeOption,
     JsonOption,
     ModelArgument,
     StrategyOption,
+    VerboseOption,
 )
 from meshinfer.cli.terminal import Steps, err, print_json, printable
 from meshinfer.cli.transfers import loading_text
@@ -43,12 +46,8 @@ def load(
             help="Load it as saved with `meshinfer plan MODEL --json` (-: from standard input), or by the id of a placement.",
         ),
     ] = None,
-    context: Annotated[
-        int | None, typer.Option("--context", min=1, help="Context to reserve per conversation, in tokens.")
-    ] = None,
-    concurrency: Annotated[
-        int | None, typer.Option("--concurrency", min=1, help="Number of conversations to reserve memory for.")
-    ] = None,
+    context: ContextOption = None,
+    concurrency: ConcurrencyOption = None,
     strategy: StrategyOption = None,
     channel: ChannelOption = None,
     draft: DraftOption = None,
@@ -57,6 +56,7 @@ def load(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Load a model now, so that its first answer does not have to wait."""
     options = context, concurrency, strategy, channel, activations, draft
@@ -102,6 +102,8 @@ def load(
         print_json(instance)
     else:
         err.print(f"{model} is ready on {loader.nodes_of(instance)}.", soft_wrap=True)
+        if verbose:
+            err.print(f"Instance {instance['instance_id']}, epoch {instance['epoch']}.")
         used = instance["placement"].get("channel", "libp2p")
         if used != "libp2p":
             err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
@@ -157,7 +159,7 @@ class Loader:
             if suits(instance["placement"]):
                 return self._wait_ready(instance["instance_id"], tell)
         deadline = time.monotonic() + _TOLD_SECONDS
-        while any(seat.get("sessions") for instance in running for seat in instance["seats"]):
+        while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
                 raise Refused(
                     f"{self._model} runs with another placement and is answering requests",
@@ -197,6 +199,22 @@ class Loader:
                 raise PeerLost(f"{self._model} could not be loaded: {why}", do="see `meshinfer status`; try again")
             tell(loading_text(instance, *self._agent))
             time.sleep(_LOOK_SECONDS)
+
+
+def is_answering(instance: Instance) -> bool:
+    """Whether an instance has running requests."""
+    return any(seat.get("sessions") for seat in instance["seats"])
+
+
+def cache_tokens(placement: Any) -> int:
+    """The size of a placement's KV cache, which its conversations share."""
+    return placement["context_tokens"] * placement["concurrency"]
+
+
+def has_cache_for(placement: Any, context: int | None, concurrency: int | None) -> bool:
+    """Whether a placement holds this many conversations of this length without growing."""
+    count = concurrency or 1
+    return placement["concurrency"] >= count and cache_tokens(placement) >= (context or 1) * count
 
 
 def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:

@@ -17,6 +17,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory
 from meshinfer.cli.completion import mesh_models
+from meshinfer.cli.details import show_details
 from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.config import default_home
 
@@ -114,6 +115,22 @@ def _model_id(text: str) -> ModelId:
 
 model_id = reads(_model_id, "MODEL")
 
+
+def _model_name(text: str) -> str:
+    """`text` as typed, if it can be a model's name or a part of one. Only the mesh's models decide what it means."""
+    name = text.strip()
+    return name if re.fullmatch(r"[\w.:-]+(/[\w.:-]*)*", name) and ".." not in name else _model_id(name)
+
+
+def _model_or_path(text: str) -> str:
+    from meshinfer.models.pull import is_path  # noqa: PLC0415 - takes 0.2 s
+
+    return text if is_path(text) else _model_name(text)
+
+
+model_name = reads(_model_name, "MODEL")
+model_or_path = reads(_model_or_path, "MODEL")
+
 _HOME = "meshinfer.home"
 
 
@@ -147,9 +164,9 @@ ModelArgument = Annotated[
     str,
     typer.Argument(
         metavar="MODEL",
-        parser=model_id,
+        parser=model_name,
         autocompletion=mesh_models,
-        help="A name from `meshinfer models list`, or a full `owner/name`.",
+        help="A name from `meshinfer models list`, or an unambiguous part of one.",
     ),
 ]
 StrategyOption = Annotated[
@@ -178,7 +195,7 @@ DraftOption = Annotated[
     typer.Option(
         "--draft",
         metavar="SMALL",
-        parser=model_id,
+        parser=model_name,
         autocompletion=mesh_models,
         show_default="none",
         help="A small model with the same vocabulary, which guesses the next tokens. Answers stay the same, and can be faster.",
@@ -199,10 +216,10 @@ ModelOption = Annotated[
     typer.Option(
         "--model",
         metavar="MODEL",
-        parser=model_id,
+        parser=model_name,
         autocompletion=mesh_models,
         show_default="the loaded one, or the only one",
-        help="A name from `meshinfer models list`, or a full `owner/name`.",
+        help="A name from `meshinfer models list`, or an unambiguous part of one.",
     ),
 ]
 HomeOption = Annotated[
@@ -240,6 +257,18 @@ ApiKeyOption = Annotated[
         show_default="the one in the home's settings",
         help="The agent's API key, if it requires one.",
     ),
+]
+ContextOption = Annotated[
+    int | None,
+    typer.Option(
+        "--context", min=1, help="Tokens of KV cache to reserve per conversation at first. It grows when it is needed."
+    ),
+]
+ConcurrencyOption = Annotated[
+    int | None, typer.Option("--concurrency", min=1, help="Number of conversations to reserve memory for.")
+]
+VerboseOption = Annotated[
+    bool, typer.Option("--verbose", "-v", callback=show_details, help="Also show ids and other internal details.")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 

@@ -6,24 +6,26 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 COMMANDS: Mapping[str, str] = {
-    **dict.fromkeys(("run", "ask", "generate", "complete", "prompt", "talk"), "chat MODEL"),
-    **dict.fromkeys(("pull", "download", "get", "fetch", "install", "add", "create", "import"), "models pull MODEL"),
-    **dict.fromkeys(("list", "ls", "model", "show", "search"), "models list"),
-    **dict.fromkeys(("rm", "remove", "delete", "uninstall"), "models rm MODEL"),
-    **dict.fromkeys(("ps", "nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
-    **dict.fromkeys(("serve", "server", "start", "daemon", "agent", "api", "node"), "up"),
+    **dict.fromkeys(("ask", "generate", "complete", "prompt", "talk"), "run MODEL"),
+    **dict.fromkeys(("download", "get", "fetch", "install", "add", "create", "import"), "pull MODEL"),
+    **dict.fromkeys(("model", "search"), "models list"),
+    **dict.fromkeys(("remove", "delete", "uninstall"), "rm MODEL"),
+    **dict.fromkeys(("nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
+    **dict.fromkeys(("server", "start", "daemon", "agent", "api", "node"), "up"),
+    **dict.fromkeys(("settings", "configure", "set"), "config"),
     **dict.fromkeys(("kill", "quit", "exit", "shutdown", "down"), "leave"),
     **dict.fromkeys(("pair", "login", "signin"), "join CODE"),
     **dict.fromkeys(("code", "token", "key"), "invite"),
     **dict.fromkeys(("benchmark", "measure"), "bench MODEL"),
     **dict.fromkeys(("preview", "place"), "plan MODEL"),
-    "stop": "unload MODEL",
     "help": "--help",
 }
 MODELS: Mapping[str, str] = {
-    **dict.fromkeys(("ls", "show", "search", "info", "ps"), "models list"),
+    **dict.fromkeys(("search", "info"), "models list"),
     **dict.fromkeys(("add", "get", "download", "fetch", "install", "create", "import"), "models pull MODEL"),
     **dict.fromkeys(("remove", "delete", "uninstall"), "models rm MODEL"),
+    "ps": "ps",
+    "show": "show MODEL",
     "load": "load MODEL",
     "unload": "unload MODEL",
 }
@@ -41,6 +43,4 @@ def advice(words: Mapping[str, str], typed: Sequence[str]) -> str:
         command += f" {shlex.join(given)}" if given else " MODEL"
     else:
         command += value
-    if name.lower() == "stop" and not arguments:
-        return "`meshinfer leave` ends this node's agent, `meshinfer unload MODEL` frees a model's memory"
     return f"use `meshinfer {command}`"

@@ -12,18 +12,22 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
-from meshinfer.cli.asked_agent import agent_url, mesh_model
+from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.hints import with_home
+from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
     ApiOption,
     ChannelOption,
+    ConcurrencyOption,
+    ContextOption,
     DraftOption,
     HomeOption,
     JsonOption,
     ModelArgument,
     StrategyOption,
+    VerboseOption,
 )
 from meshinfer.cli.status import lost_with, name_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
@@ -33,12 +37,8 @@ from meshinfer.cli.terminal import Table, err, out, print_json, printable
 
 def plan(
     model: ModelArgument,
-    context: Annotated[
-        int | None, typer.Option("--context", min=1, help="Context to reserve per conversation, in tokens.")
-    ] = None,
-    concurrency: Annotated[
-        int | None, typer.Option("--concurrency", min=1, help="Number of conversations to reserve memory for.")
-    ] = None,
+    context: ContextOption = None,
+    concurrency: ConcurrencyOption = None,
     nodes: Annotated[
         list[str] | None,
         typer.Option(
@@ -93,15 +93,17 @@ def plan(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
+    verbose: VerboseOption = False,  # noqa: ARG001 - for errors
 ) -> None:
     """Show where a model would be placed, how fast it would run there, and why not elsewhere. Changes nothing.
 
     A model of the hub that no node has yet is planned from its config and the headers of its files.
     """
     from meshinfer.cli.agent_client import get
+    from meshinfer.cli.model_choice import model_to_get
 
     url = agent_url(api, home)
-    model = mesh_model(url, api_key, model)
+    model = model_to_get(model, mesh_model_ids(url, api_key))
     topology = get(url, api_key, "/topology")["nodes"]
     running = get(url, api_key, "/instance")["instances"]
     params: dict[str, Any] = {"model_id": model}
@@ -149,6 +151,8 @@ def plan(
             home=home,
         )
         out.print(shown, crop=False)
+        if evicted := answer.get("evicts"):
+            out.print("", printable(f"Unloaded to make room: {', '.join(evicted)} (idle)"), sep="\n", soft_wrap=True)
         if len(topology) > 1 and (losses := answer.get("losses")):
             lines = lost_with(losses, topology)
             out.print("", Text("If a node is lost", style="bold"), *map(Text, lines), sep="\n", crop=False)
@@ -266,9 +270,9 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
 
 
 def reserved(preview: Any) -> str:
-    """For how many conversations the placement has memory. Without --concurrency that depends on what is free."""
+    """The KV cache that the placement reserves at first. Without --concurrency that depends on what is free."""
     placement = preview.get("placement") or {}
-    return f"{placement['concurrency']} × {placement['context_tokens']} tokens  " if "concurrency" in placement else ""
+    return f"KV cache for {cache_tokens(placement):,} tokens  " if "concurrency" in placement else ""
 
 
 def short_id(preview: Any) -> str:

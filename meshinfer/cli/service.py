@@ -18,14 +18,13 @@ from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Re
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.plain_help import App
 from meshinfer.cli.service_files import LABEL, STOP_SECONDS, carried, launchd_agent, systemd_unit
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 app = App(help="Run the agent in the background, from login on.", no_args_is_help=True, rich_markup_mode="markdown")
 
-_START_SECONDS = 300.0
-"""Importing libraries takes seconds. The first start also compiles the CPU kernels, for minutes on a busy machine."""
 _LOOK_SECONDS = 0.5
 _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a terminal multiplexer such as tmux"
 
@@ -163,14 +162,17 @@ def install(
 ) -> None:
     """Start the agent now and at each login, with the given options of `meshinfer up`.
 
-    Running it again changes the options. The service also gets the variables MESHINFER_… and HF_… of this terminal.
+    Running it again changes the options. The settings of `meshinfer config` apply too. The service also gets the variables MESHINFER_… and HF_… of this terminal.
     """
+    from meshinfer.cli.background import START_SECONDS, make_way
     from meshinfer.transport.home_lock import agent_runs, api_of
 
     given = list(arguments or ())
     _check(given)
     manager = _manager()
     place = home_or_default(home).expanduser().absolute()
+    settings_of(place)  # a mistake in the file is reported here, and not in a log
+    make_way(place)
     if agent_runs(place) and not manager.runs():
         raise Refused(f"an agent runs in {place} already", do="end it with `meshinfer leave`, then install the service")
     # -P: a folder named meshinfer in the service's working directory is not the package.
@@ -179,14 +181,14 @@ def install(
     try:
         steps.tell("starting the agent …")
         manager.install(command, carried(os.environ))
-        deadline = time.monotonic() + _START_SECONDS
+        deadline = time.monotonic() + START_SECONDS
         while (url := api_of(place)) is None:
             time.sleep(_LOOK_SECONDS)
             if not manager.runs():
                 raise MeshinferError(f"the agent ended again. {manager.last_words()}", do=f"its log: `{manager.log}`")
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
-                    f"the agent has not started within {_START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
+                    f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
                 )
     finally:
         steps.stop()
@@ -201,9 +203,10 @@ def _check(arguments: list[str]) -> None:
     from meshinfer.cli.app import app as commands
 
     group: Any = typer.main.get_command(commands)
-    key_file = group.commands["up"].make_context("meshinfer up", [*arguments]).params["mesh_key_file"]
-    if key_file and not key_file.is_absolute():
-        raise BadInput(f"--mesh-key-file {key_file}", expected="its whole path: a service starts in another directory")
+    given = group.commands["up"].make_context("meshinfer up", [*arguments]).params
+    for option, path in (("--mesh-key-file", given["mesh_key_file"]), ("--models-dir", given["models_dir"])):
+        if path and not Path(path).expanduser().is_absolute():
+            raise BadInput(f"{option} {path}", expected="its whole path: a service starts in another directory")
 
 
 @app.command()

@@ -27,6 +27,7 @@ VARIABLES = {"api_key": "MESHINFER_API_KEY", "models_dir": "MESHINFER_MODELS"}
 """The environment variables that hold a setting."""
 
 _HEADER = "# Settings of meshinfer. `meshinfer config` lists and changes them.\n"
+_MODELS_NOTE = "agent.models"
 _MAX_BYTES = 2**20
 _LOCK_SECONDS = 10.0
 
@@ -47,6 +48,24 @@ def settings_of(home: Path | None) -> Settings:
     """
     place = (home or default_home()).expanduser().absolute()
     return Settings(home=place, **{field: each.value for field, each in chosen_values(place).items()})
+
+
+def models_path_of(home: Path | None) -> Path:
+    """The directory of the home's models: that of its running agent, which may have `--models-dir`, else the setting."""
+    from meshinfer.transport.home_lock import pid_of
+
+    place = (home or default_home()).expanduser()
+    with suppress(OSError):
+        pid, _, path = os.fsdecode((place / _MODELS_NOTE).read_bytes()).partition("\n")
+        if pid == str(pid_of(place)):
+            return Path(path)
+    return settings_of(place).models_path
+
+
+def note_models_path(settings: Settings) -> None:
+    """Record for `models_path_of` where the agent in this process stores models."""
+    with suppress(OSError):  # an agent also runs on a full disk
+        write_atomically(settings.home / _MODELS_NOTE, os.fsencode(f"{os.getpid()}\n{settings.models_path}"))
 
 
 def chosen_values(home: Path) -> dict[str, Chosen]:

@@ -12,8 +12,10 @@ from rich.text import Text
 
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
 from meshinfer.cli.asked_agent import agent_url
+from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import with_home
-from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption
+from meshinfer.cli.load import cache_tokens
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.terminal import Table, out, print_json, printable
 from meshinfer.cli.transfers import transfer_text
 
@@ -27,9 +29,13 @@ _MANY_LINKS = 8
 
 
 def status(
-    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
-    """Show nodes, links and instances, as one agent sees them."""
+    """Show the nodes, their links, and which node has which layers of the loaded models."""
     from meshinfer.cli.agent_client import get
 
     url = agent_url(api, home)
@@ -40,7 +46,7 @@ def status(
     if as_json:
         print_json({"node_id": here, "topology": topology, "instances": instances, **at_risk})
         return
-    out.print(mesh(topology, instances, here, home), crop=False)
+    out.print(mesh(topology, instances, here, home, verbose=verbose), crop=False)
     for line in lost_already(at_risk.get("lost_layers", {})):
         out.print("", Text(with_home(line, home), style="red"), sep="\n")
     if len(topology["nodes"]) > 1 and (losses := at_risk["losses"]):
@@ -48,10 +54,12 @@ def status(
         out.print("", Text("If a node is lost", style="bold"), *lines, sep="\n", crop=False)
 
 
-def mesh(topology: Any, instances: list[Any], here: str = "", home: Path | None = None) -> RenderableType:
+def mesh(
+    topology: Any, instances: list[Any], here: str = "", home: Path | None = None, *, verbose: bool = False
+) -> RenderableType:
     """The complete output. `here` is the node that answered, `home` the value of `--home`."""
     nodes: dict[str, Any] = topology["nodes"]
-    parts: list[RenderableType] = [nodes_table(nodes, instances, here)]
+    parts: list[RenderableType] = [nodes_table(nodes, instances, here, verbose=verbose)]
     parts += ["", versions(nodes)]
     for node_id, node in nodes.items():
         if node.get("warning"):
@@ -61,17 +69,19 @@ def mesh(topology: Any, instances: list[Any], here: str = "", home: Path | None 
     if len(nodes) > 1:
         parts += ["", links_table(nodes)]
     for instance in instances:
-        parts += ["", layers_of(instance, nodes)]
+        parts += ["", layers_of(instance, nodes, verbose=verbose)]
     if not instances:
-        parts += ["", Text(with_home("No instances. `meshinfer chat MODEL` places one.", home), style="dim")]
+        parts += ["", Text(with_home("No model is loaded. `meshinfer run MODEL` loads one.", home), style="dim")]
     return Group(*parts)
 
 
-def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "") -> Table:
-    right = ("MEMORY FREE", "LOAD", "SEATS")
-    table = Table("NODE", "ID", "MEMORY FREE", "ACCELERATOR", "LOAD", "SEATS", right=right)
+def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, verbose: bool = False) -> Table:
+    count = "SEATS" if verbose else "MODELS"
+    table = Table("NODE", "ID", "MEMORY FREE", "ACCELERATOR", "LOAD", count, right=("MEMORY FREE", "LOAD", count))
     for node_id, node in nodes.items():
-        seats = sum(seat["node_id"] == node_id for instance in instances for seat in instance["seats"])
+        held = [
+            each["placement"]["model_id"] for each in instances for seat in each["seats"] if seat["node_id"] == node_id
+        ]
         memory = f"{format_bytes(node['memory_free_bytes'])} of {format_bytes(node['memory_bytes'])}"
         table.add_row(
             Text.assemble(
@@ -83,7 +93,7 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "") -> 
             memory,
             printable(node["accelerator"]),
             f"{node['load']:.2f}",
-            str(seats),
+            str(len(held if verbose else set(held))),
         )
     return table
 
@@ -146,12 +156,12 @@ def round_trip(link: Any) -> str:
     return ", ".join(parts)
 
 
-def layers_of(instance: Any, nodes: dict[str, Any]) -> RenderableType:
+def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) -> RenderableType:
     """A heading for the instance, and a bar for each seat that shows its layers."""
     placement = instance["placement"]
     state = instance["state"]
-    reserved = f"{placement['concurrency']} × {placement['context_tokens']} tokens"
-    named = f"instance {instance['instance_id']} epoch {instance['epoch']}"
+    reserved = f"KV cache for {cache_tokens(placement):,} tokens"
+    named = f", instance {instance['instance_id']} epoch {instance['epoch']}" if verbose else ""
     encoding = placement.get("activations", "exact")  # an agent of the first release does not tell
     sent = "" if encoding == "exact" else f", activations as {encoding}"
     draft = f", draft {placement['draft']}" if placement.get("draft") else ""
@@ -162,15 +172,15 @@ def layers_of(instance: Any, nodes: dict[str, Any]) -> RenderableType:
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
         "" if state in {"ready", "broken"} else f" {instance['progress']:.0%}",
-        (f"  {placement['strategy']}{channel}{sent}{draft}, {reserved}, {named}", "dim"),
+        (f"  {placement['strategy']}{channel}{sent}{draft}, {reserved}{named}", "dim"),
     )
     rows: list[RenderableType] = [heading]
     if instance["error"]:
-        rows.append(Text(printable(f"  {instance['error']}"), style="red"))
+        error = instance["error"] if verbose else without_details(instance["error"])
+        rows.append(Text(printable(f"  {error}"), style="red"))
     for other in instance.get("outlived", ()):
-        text = (
-            f"  superseded placement (epoch {other['epoch']}): finishes its answers from before a network split ended"
-        )
+        epoch = f" (epoch {other['epoch']})" if verbose else ""
+        text = f"  superseded placement{epoch}: finishes its answers from before a network split ended"
         rows.append(Text(text, style="dim"))
     table = Table(*[""] * 6)
     last = next(index for index, seat in enumerate(instance["seats"]) if seat["end"] == placement["layer_count"])

@@ -14,7 +14,8 @@ from rich.console import Console, ConsoleDimensions, RenderableType
 from rich.measure import Measurement
 from rich.text import Text
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import with_home
 
 _UNFOLDED_COLUMNS = 10_000
@@ -118,8 +119,11 @@ class Steps:
         self._line.stop()
 
 
-def show_error(error: MeshinferError, home: Path | None) -> None:
+def show_error(error: MeshinferError, home: Path | None, *, verbose: bool = False) -> None:
     """Show an error. `home` is the value of `--home`. Lines are not folded, so that commands in them can be copied."""
+    if not verbose and not isinstance(error, BadInput):  # which quotes the user's own text
+        what, expected, do = map(without_details, (error.what, error.expected, error.do))
+        error = MeshinferError(what, expected=expected, do=do)
     lines = [Text.assemble(("meshinfer: ", "bold red"), printable(with_home(error.what, home)))]
     if error.expected:
         lines.append(Text(printable(f"Expected: {error.expected}"), style="dim"))

@@ -1,4 +1,4 @@
-"""`meshinfer unload`: frees the memory of a model. Its files stay."""
+"""`meshinfer unload` and `stop`: free the memory of a model. Its files stay."""
 
 from __future__ import annotations
 
@@ -8,8 +8,17 @@ import typer
 
 from meshinfer.base.errors import UnknownInstance
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url
-from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, ModelArgument
+from meshinfer.cli.asked_agent import agent_url, mesh_model_ids
+from meshinfer.cli.completion import mesh_models
+from meshinfer.cli.options import (
+    ApiKeyOption,
+    ApiOption,
+    HomeOption,
+    JsonOption,
+    ModelArgument,
+    VerboseOption,
+    model_name,
+)
 from meshinfer.cli.terminal import err, print_json
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -19,20 +28,30 @@ def unload(
     model: ModelArgument,
     instance: Annotated[
         str | None,
-        typer.Option("--instance", metavar="ID", help="Only this instance, with its id from `meshinfer status`."),
+        typer.Option(
+            "--instance", metavar="ID", help="Only this instance, with its id from `meshinfer status --verbose`."
+        ),
     ] = None,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Free a model's memory on all nodes. Its running answers end, its files stay."""
-    from meshinfer.api.model_names import mesh_name
     from meshinfer.cli.agent_client import delete, get
+    from meshinfer.cli.model_choice import model_among, whole_name
 
     url = agent_url(api, home)
     instances = get(url, api_key, "/instance")["instances"]
-    model = mesh_name(model, (each["model_id"] for each in instances))
+    loaded = [each["model_id"] for each in instances]
+    # The whole name of a model that is not loaded must not select a loaded one of which it is a part.
+    stored = mesh_model_ids(url, api_key) if loaded else []
+    model = (
+        model
+        if model in stored
+        else whole_name(model, loaded) or whole_name(model, stored) or model_among(model, loaded)
+    )
     found = [
         each["instance_id"]
         for each in instances
@@ -40,16 +59,39 @@ def unload(
     ]
     if not found:
         named = f"{model} has no instance {instance}" if instance else f"{model} is not loaded"
-        raise UnknownInstance(named, do="`meshinfer status` shows what is")
+        raise UnknownInstance(named, do="`meshinfer ps` shows what is")
     deleted = [delete(url, api_key, f"/instance/{instance_id}") for instance_id in found]
     if as_json:
         print_json(deleted)
         return
     for each in deleted:
         freed = format_bytes(sum(each["freed_bytes"].values()))
-        err.print(f"Deleted instance {each['instance_id']} and freed {freed}.")
+        named = f"{model} (instance {each['instance_id']})" if verbose else model
+        err.print(f"Unloaded {named} and freed {freed}.")
         if each["unconfirmed"]:
             err.print(
                 "Some of its nodes did not confirm this. They free their memory as soon as they learn of it.",
                 style="yellow",
             )
+
+
+def stop(
+    model: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="A name from `meshinfer ps`."
+        ),
+    ] = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
+) -> None:
+    """Unload a model, as `unload` does. The agent keeps running until `meshinfer leave`."""
+    if model is None:
+        raise typer.BadParameter(
+            "`meshinfer stop MODEL` frees a model's memory, `meshinfer leave` ends this node's agent",
+            param_hint="MODEL",
+        )
+    unload(model, None, home, api, api_key, as_json, verbose)

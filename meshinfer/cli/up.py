@@ -17,6 +17,7 @@ import logging
 import os
 import queue
 import signal
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -28,6 +29,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, only_error_in
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import home_option, with_home
 from meshinfer.cli.membership import print_invitation
 from meshinfer.cli.options import (
@@ -40,7 +42,7 @@ from meshinfer.cli.options import (
     web_origin,
 )
 from meshinfer.cli.settings import with_values
-from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.settings_file import note_models_path, settings_of, store
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.config import Settings
 
@@ -268,7 +270,7 @@ def up(
             parser=model_id,
             metavar="MODEL",
             rich_help_panel=_MACHINE,
-            help="Load this model at the start, and never unload it for lack of requests or memory. Can be repeated.",
+            help="Load this model at the start, and never unload it for lack of requests or memory. Stored for later starts. Can be repeated.",
         ),
     ] = None,
     leave_at_battery: Annotated[
@@ -321,9 +323,10 @@ def up(
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running answers.
 
-    The first start creates a mesh and prints the join code for other laptops. Options apply to this start only;
-    `meshinfer config set` makes them permanent.
+    The first start creates a mesh and prints the join code for other laptops. Options other than --pin apply to this start
+    only; `meshinfer config set` makes them permanent.
     """
+    stored = settings_of(home)
     options: dict[str, Any] = {
         "name": name or None,
         "models_dir": models_dir and models_dir.expanduser().absolute(),
@@ -345,10 +348,10 @@ def up(
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
         "keep_alive_seconds": keep_alive,
-        "pinned_models": tuple(ModelId(each) for each in pin or ()) or None,
+        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *map(ModelId, pin or ())])),
     }
     given = {field: value for field, value in options.items() if value is not None}
-    settings = dataclasses.replace(settings_of(home), **given)
+    settings = dataclasses.replace(stored, **given)
     try:
         settings = with_values(settings, [] if activations is None else [f"activations={activations}"])
     except BadInput as error:
@@ -357,12 +360,29 @@ def up(
         settings = with_values(settings, assignments or ())
     except BadInput as error:
         raise typer.BadParameter(str(error), param_hint="--set") from error
+    _take_home(settings, pin or ())
     _log_to_stderr(verbose, settings.home, for_people=not as_json and not verbose)
     steps = Steps()
     try:
         _run(settings, steps, as_json=as_json, with_stdin=with_stdin)
     finally:
         steps.stop()
+
+
+def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
+    """End an agent that `meshinfer run` started in this home, and store the models of `--pin`."""
+    from meshinfer.cli.background import make_way
+    from meshinfer.transport.home_lock import agent_runs
+
+    make_way(settings.home)
+    if pinned and not agent_runs(settings.home):
+        try:
+            store(settings.home, "pinned_models", list(settings.pinned_models))
+        except BadInput as error:  # a full disk does not keep the agent from starting
+            err.print(f"--pin holds for this start only: {error}", style="yellow", soft_wrap=True)
+        else:
+            note = "Pinned models stay pinned after a restart, until `meshinfer config unset pinned_models`."
+            err.print(with_home(note, settings.home), style="dim", soft_wrap=True)
 
 
 def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -> None:
@@ -376,6 +396,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
 
     def show(started: Started) -> None:
         steps.stop()
+        note_models_path(settings)
         news.own = started.node_id
         _show_started(started, settings, as_json=as_json)
 
@@ -451,11 +472,13 @@ def _log_to_stderr(verbose: int, home: Path, *, for_people: bool) -> None:
     handler: logging.Handler
     if err.is_terminal:
         handler = RichHandler(console=err, show_path=False, show_level=verbose > 0, log_time_format="%X")
-        handler.setFormatter(_Formatter("%(message)s", home))
+        handler.setFormatter(_Formatter("%(message)s", home, for_people=for_people))
     else:
         handler = logging.StreamHandler()
         layout = "%(asctime)s %(message)s" if for_people else "%(asctime)s %(levelname)s %(name)s: %(message)s"
-        handler.setFormatter(_Formatter(layout, home, "%Y-%m-%d %H:%M:%S" if for_people else None))
+        handler.setFormatter(
+            _Formatter(layout, home, "%Y-%m-%d %H:%M:%S" if for_people else None, for_people=for_people)
+        )
     if for_people:
         handler.addFilter(is_for_people)
     # Another thread writes: a terminal takes 1 ms for a line, or until Ctrl-Q after a Ctrl-S, and the agent must not wait for it.
@@ -480,12 +503,13 @@ def is_for_people(record: logging.LogRecord) -> bool:
 class _Formatter(logging.Formatter):
     """Adds the agent's home to commands in log messages."""
 
-    def __init__(self, layout: str, home: Path, time_layout: str | None = None) -> None:
+    def __init__(self, layout: str, home: Path, time_layout: str | None = None, *, for_people: bool) -> None:
         super().__init__(layout, time_layout)
-        self._home = home
+        self._home, self._for_people = home, for_people
 
     def format(self, record: logging.LogRecord) -> str:
-        return with_home(super().format(record), self._home)
+        text = with_home(super().format(record), self._home)
+        return without_details(text) if self._for_people else text
 
 
 def _show_started(started: Started, settings: Settings, *, as_json: bool) -> None:
@@ -510,7 +534,7 @@ def _show_started(started: Started, settings: Settings, *, as_json: bool) -> Non
     table.add_row(Text("Address", style="dim"), Text.assemble(", ".join(addresses), (purpose, "dim")))
     table.add_row(
         Text("Models", style="dim"),
-        ", ".join(started.models) or with_home("none yet: `meshinfer models pull llama-3.2-1b`", settings.home),
+        ", ".join(started.models) or with_home("none yet: `meshinfer run llama-3.2-1b`", settings.home),
     )
     option = home_option(settings.home)
     # The join code is only shown on a terminal. Other output may be a log.
@@ -524,7 +548,7 @@ def _show_started(started: Started, settings: Settings, *, as_json: bool) -> Non
         out.print()
         print_sign_in_link(started.api_url, settings.api_key)
     out.print()
-    commands = f"meshinfer status{option}, meshinfer chat MODEL{option}"
+    commands = f"meshinfer status{option}, meshinfer run MODEL{option}"
     out.print(f"Press Ctrl-C to end this node. In another terminal: {commands}", style="dim", soft_wrap=True)
 
 

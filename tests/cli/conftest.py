@@ -7,6 +7,13 @@ import pytest
 from scripted_agent import ScriptedAgent, scripted_agent
 
 
+@pytest.fixture(autouse=True)
+def own_data_directory(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps the developer's own settings, models and chat history out of commands without `--home`."""
+    default = tmp_path_factory.mktemp("data")
+    monkeypatch.setattr("meshinfer.config.platformdirs.user_data_path", lambda *_, **__: default)
+
+
 @pytest.fixture
 def agent() -> Iterator[ScriptedAgent]:
     with scripted_agent() as running:

@@ -18,9 +18,10 @@ from meshinfer.transport.home_lock import note_api, one_agent
 COMMANDS = [
     "up", "join", "invite", "status", "plan", "chat", "bench", "load", "unload", "version", "models", "models list", "models pull", "models rm",
     "doctor", "share", "service install", "service remove", "service status",
+    "run", "ps", "list", "ls", "pull", "rm", "stop", "serve", "show", "restart", "config", "config set",
 ]  # fmt: skip
 # Packages that take between 0.2 s and several seconds to import.
-HEAVY = ["libp2p", "mlx", "mlx_lm", "transformers", "trio", "httpx", "huggingface_hub", "msgspec", "numpy"]
+HEAVY = ["libp2p", "mlx", "mlx_lm", "transformers", "trio", "httpx", "huggingface_hub", "msgspec", "numpy", "prompt_toolkit"]
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -101,15 +102,13 @@ def test_invalid_command_line_gives_exit_code_2(arguments: list[str]):
 @pytest.mark.parametrize(
     ("typed", "ours"),
     [
-        ("run llama hello", "meshinfer chat llama hello"),
-        ("pull llama", "meshinfer models pull llama"),
-        ("list", "meshinfer models list"),
-        ("ps", "meshinfer status"),
-        ("stop llama", "meshinfer unload llama"),
+        ("ask llama hello", "meshinfer run llama hello"),
+        ("download llama", "meshinfer pull llama"),
+        ("nodes", "meshinfer status"),
         ("stop", "meshinfer leave"),
-        ("rm llama", "meshinfer models rm llama"),
-        ("serve", "meshinfer up"),
-        ("models ls", "meshinfer models list"),
+        ("delete llama", "meshinfer rm llama"),
+        ("start", "meshinfer up"),
+        ("models search", "meshinfer models list"),
         ("staus", "status"),
     ],
 )

@@ -9,7 +9,6 @@ import pytest
 from scripted_agent import ScriptedAgent
 from typer.testing import CliRunner
 
-from meshinfer.cli import chat as cli_chat
 from meshinfer.cli.app import app
 from meshinfer.cli.transfers import loading_text
 
@@ -220,26 +219,37 @@ def test_context_option_places_the_model_with_that_context(agent: ScriptedAgent)
     assert ("/instance", {"model_id": "tiny", "context": 512, "concurrency": None}) in agent.asked
 
 
-def test_context_option_does_not_place_a_running_model_again(agent: ScriptedAgent):
-    agent.says("/instance", {"instances": [{"model_id": "tiny", "state": "ready"}]})
+@pytest.mark.parametrize(("context", "sessions", "is_replaced"), [(2048, 0, False), (2049, 0, True), (2049, 1, False)])
+def test_context_option_enlarges_the_cache_of_an_idle_model(
+    agent: ScriptedAgent, context: int, sessions: int, is_replaced: bool
+):
+    placement = {"context_tokens": 512, "concurrency": 4}
+    running = {"model_id": "tiny", "state": "ready", "placement": placement, "seats": [{"sessions": sessions}]}
+    agent.says("/instance", {"instances": [running]})
     agent.streams(CHAT, delta("Yes."), delta(finish="stop"), USAGE)
 
-    ask(agent, "Hello", "--context", "512")
+    assert ask(agent, "Hello", "--context", str(context)).exit_code == 0
 
-    assert ("/instance", None) in agent.asked
-    assert all(path != "/instance" or body is None for path, body in agent.asked)
+    wishes = [body for path, body in agent.asked if path == "/instance" and body]
+    assert wishes == [{"model_id": "tiny", "context": context, "concurrency": None, "replace": True}] * is_replaced
 
 
-def test_a_conversation_keeps_its_commands_from_the_model(
-    agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-):
-    typed = iter(["/help", "/exit"])
-    monkeypatch.setattr(cli_chat.out, "input", lambda _: next(typed))
+@pytest.mark.parametrize("dropped", [0, 4])
+def test_dropped_messages_are_reported(agent: ScriptedAgent, dropped: int):
+    agent.streams(CHAT, {**delta("Yes."), "dropped_messages": dropped}, delta(finish="stop"), USAGE)
 
-    cli_chat._converse(cli_chat.Dials(agent.url, "", "tiny", None, 0, None), [], None)
+    result = ask(agent, "Hello")
 
-    assert agent.asked == []
-    assert capsys.readouterr().err.count("/new starts over") == 2
+    assert agent.asked[-1][1]["truncation"] == "auto"
+    assert ("messages were dropped" in result.stderr) == bool(dropped)
+
+
+def test_errors_name_seats_and_instances_only_on_request(agent: ScriptedAgent):
+    message = "node ben has no seat 1 of instance 0123456789abcdef: epoch 3 of instance 0123456789abcdef is stale"
+    agent.says(CHAT, {"error": {"message": message, "code": "peer_lost"}}, status=503)
+
+    assert "node ben has no part of the model: a placement is stale" in ask(agent, "Hello").stderr
+    assert message in ask(agent, "Hello", "--verbose").stderr
 
 
 def test_a_model_under_repair_is_not_called_broken():

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.points import Point
@@ -99,7 +100,7 @@ def read_json(path: Path) -> Any:
     try:
         if path.stat().st_size > MAX_FILE_BYTES:
             raise BadInput(f"{path} is too large to be a saved run")
-        return msgspec.json.decode(path.read_bytes())
+        return msgspec.json.decode(decode_text(path.read_bytes()))
     except OSError as error:
         raise BadInput(f"{path} cannot be read: {error.strerror}") from error
     except msgspec.DecodeError as error:

@@ -1,0 +1,340 @@
+"""Streams one answer of a model to the terminal, and measures its speed.
+
+A model without a chat template continues the question as a text instead.
+
+Time to first token is measured from sending the request to the first text. Tokens per second are measured from the
+first to the last token, so they do not include loading the model and processing the prompt.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
+from meshinfer.base.units import format_seconds
+from meshinfer.cli.load import has_cache_for, is_answering
+from meshinfer.cli.terminal import Steps, err, out, printable
+from meshinfer.cli.transfers import loading_text
+
+if TYPE_CHECKING:
+    import httpx
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+# Interval for updates of the status line: smooth, and without noticeable load on the agent.
+_PROGRESS_SECONDS = 0.5
+
+# The cause is unknown here: its node may be lost or leaving, its runner may have crashed, or a link may be down.
+REPAIR = "a part of the model does not respond; the answer continues when it runs again, on the same or another node …"
+
+# mlx_lm.generate has the same limit. Models without a chat template seldom end by themselves.
+CONTINUATION_TOKENS = 100
+
+Message = dict[str, str]
+
+
+@dataclass
+class Answer:
+    """An answer while it is received."""
+
+    text: str = ""
+    finish_reason: str = ""
+    prompt_tokens: int = 0
+    completion_tokens: int = 0
+    sent_at: float = field(default_factory=time.monotonic)
+    first_at: float = 0.0
+    last_at: float = 0.0
+    is_continuation: bool = False
+    """The model has no chat template and continued the text."""
+    dropped_messages: int = 0
+    """The oldest messages, which did not fit into the context."""
+    has_max_tokens: bool = True
+    """The request limited the answer's length. Otherwise only the context does."""
+
+    def add(self, text: str, finish_reason: str) -> None:
+        """Add text or the end of the answer. The end has no text, but the stop token counts for the times."""
+        self.last_at = time.monotonic()
+        self.first_at = self.first_at or self.last_at
+        self.text += text
+        self.finish_reason = finish_reason or self.finish_reason
+
+    @property
+    def ttft_seconds(self) -> float:
+        return max(0.0, self.first_at - self.sent_at)
+
+    @property
+    def tokens_per_second(self) -> float:
+        """Speed of decoding; 0 if it could not be measured."""
+        elapsed = self.last_at - self.first_at
+        return (self.completion_tokens - 1) / elapsed if elapsed > 0 and self.completion_tokens > 1 else 0.0
+
+    def footer(self) -> str:
+        parts = [f"{self.completion_tokens} tokens", f"first after {format_seconds(self.ttft_seconds)}"]
+        if self.tokens_per_second:
+            parts.append(f"then {self.tokens_per_second:.1f} tokens/s")
+        if self.finish_reason == "length":
+            parts.append("cut at --max-tokens" if self.has_max_tokens else "cut at the end of the context")
+        return " · ".join(parts)
+
+    def to_json(self, model: str) -> dict[str, Any]:
+        return {
+            "model": model,
+            "text": self.text,
+            "finish_reason": self.finish_reason,
+            "prompt_tokens": self.prompt_tokens,
+            "completion_tokens": self.completion_tokens,
+            "ttft_seconds": round(self.ttft_seconds, 4),
+            "tokens_per_second": round(self.tokens_per_second, 2),
+            "dropped_messages": self.dropped_messages,
+        }
+
+
+@dataclass(frozen=True)
+class Dials:
+    """Settings for all requests of a conversation."""
+
+    url: str
+    api_key: str
+    model: str
+    max_tokens: int | None
+    temperature: float | None
+    seed: int | None
+    continues: bool = False
+    """The model is known to have no chat template."""
+    options: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
+    """Further fields of the request, such as `top_p`."""
+
+    def body(self, messages: list[Message]) -> dict[str, Any]:
+        return self._body({"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "auto"})
+
+    def body_to_continue(self, messages: list[Message]) -> dict[str, Any]:
+        """For `/v1/completions`: the last message, after the system prompt if there is one."""
+        texts = [message["content"] for message in messages[:-1] if message["role"] == "system"]
+        prompt = "\n\n".join([*texts, messages[-1]["content"]])
+        return self._body({"prompt": prompt, "max_tokens": self.max_tokens or CONTINUATION_TOKENS})
+
+    def _body(self, fields: dict[str, Any]) -> dict[str, Any]:
+        optional = {**self.options, **fields, "temperature": self.temperature, "seed": self.seed}
+        return {
+            "model": self.model,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+            **{name: value for name, value in optional.items() if value is not None},
+        }
+
+
+def reserve(dials: Dials, context: int | None, concurrency: int | None) -> None:
+    """Place the model with this much KV cache, or enlarge its cache. Does not wait for loading."""
+    from meshinfer.cli.agent_client import get, post
+
+    instances = get(dials.url, dials.api_key, "/instance")["instances"]
+    running = [each for each in instances if each["model_id"] == dials.model and each["state"] != "broken"]
+    if any(has_cache_for(each["placement"], context, concurrency) for each in running):
+        return
+    if any(map(is_answering, running)):
+        return  # replacing it would end those answers, and its cache grows on demand
+    wish = {"model_id": dials.model, "context": context, "concurrency": concurrency}
+    post(dials.url, dials.api_key, "/instance", {**wish, "replace": True} if running else wish)
+
+
+class Page:
+    """Writes an answer with `show`, and notices about it on separate lines of standard error.
+
+    Both may appear on the same screen, even if standard output is a pipe (`| tee answer.txt`, `2>&1`). So the current
+    line is ended before a notice. The newline goes to standard error too, because standard output contains only the
+    answer.
+    """
+
+    def __init__(self, show: Callable[[str], None]) -> None:
+        self._show = show
+        self._is_within_line = False
+        self._is_thinking = False
+        self.text = ""
+        """The answer so far."""
+
+    def think(self, reasoning: str) -> None:
+        """Show the model's reasoning, dimmed. It is no part of the answer, so only a terminal gets it."""
+        if err.is_terminal:
+            err.print(printable(reasoning), style="dim", end="", soft_wrap=True)
+            self._is_within_line, self._is_thinking = not reasoning.endswith("\n"), True
+
+    def write(self, text: str) -> None:
+        if self._is_thinking:
+            self._is_thinking = False
+            self.break_line()
+            err.print()
+        self.text += text
+        self._show(text)
+        self._is_within_line = not text.endswith("\n")
+
+    def tell(self, notice: str) -> None:
+        self.break_line()
+        err.print(notice, style="dim", soft_wrap=True)
+
+    def break_line(self) -> None:
+        if self._is_within_line:
+            err.print()
+        self._is_within_line = False
+
+
+def terminal_page() -> Page:
+    """A page that writes the answer to standard output."""
+    return Page(_write)
+
+
+def show_answer(dials: Dials, messages: list[Message], page: Page, *, with_speed: bool = True) -> Answer:
+    """Stream one answer to `page`, and end it with its speed. Raises the same errors as `ask_model`."""
+    try:
+        answer = ask_model(dials, messages, page)
+    except (MeshinferError, KeyboardInterrupt):
+        page.break_line()  # the next message needs a line of its own
+        raise
+    page.write("\n")
+    if with_speed:
+        page.tell(answer.footer())
+    return answer
+
+
+def _write(text: str) -> None:
+    # Without rich, because the model's text is not markup and incomplete lines must appear at once.
+    out.file.write(printable(text) if out.is_terminal else text)
+    out.file.flush()
+
+
+def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
+    """Stream one answer to `page`. Until its first text, show what the mesh is doing.
+
+    Raises:
+        MeshinferError: the agent reported an error, or the connection to it failed.
+    """
+    if not dials.continues:
+        try:
+            return _stream_answer(dials, "/v1/chat/completions", dials.body(messages), page)
+        except NoChatTemplate:
+            page.tell(f"{dials.model} has no chat template: it continues the text instead of answering")
+    answer = _stream_answer(dials, "/v1/completions", dials.body_to_continue(messages), page)
+    answer.is_continuation = True
+    return answer
+
+
+def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) -> Answer:
+    import httpx
+
+    from meshinfer.cli.agent_client import explain, http_client
+
+    answer = Answer(has_max_tokens=bool(body.get("max_tokens") or body.get("max_completion_tokens")))
+    try:
+        with (
+            http_client(dials.url, dials.api_key) as client,
+            _show_waiting(dials) as stop_showing,
+            client.stream("POST", path, json=body) as response,
+        ):
+            for chunk in _chunks(response, dials.url, lambda: page.tell(REPAIR)):
+                if dropped := chunk.get("dropped_messages"):
+                    answer.dropped_messages = dropped
+                    page.tell(_dropped_text(dropped))
+                text, reasoning = _add_chunk(chunk, answer)
+                if text or reasoning:
+                    stop_showing()
+                if reasoning:
+                    page.think(reasoning)
+                if text:
+                    page.write(text)
+    except httpx.HTTPError as error:
+        raise explain(error, dials.url) from error
+    if not answer.finish_reason:
+        raise PeerLost("the answer is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
+    return answer
+
+
+def _dropped_text(count: int) -> str:
+    oldest = "the oldest message was" if count == 1 else f"the oldest {count} messages were"
+    return f"The conversation is longer than the context: {oldest} dropped."
+
+
+def _chunks(response: httpx.Response, url: str, on_repair: Callable[[], None]) -> Iterator[Any]:
+    """The JSON of each event of a stream. Calls `on_repair` when comments in the stream report a repair."""
+    from meshinfer.cli.agent_client import answer_of, error_of
+
+    if response.is_error:
+        response.read()
+        answer_of(response, url)
+    repairing = False
+    for line in response.iter_lines():
+        if line.startswith(": repairing") and not repairing:
+            repairing = True  # report each repair once
+            on_repair()
+        if not line.startswith("data:"):
+            continue
+        repairing = False
+        data = line.removeprefix("data:").strip()
+        if data == "[DONE]":
+            return
+        chunk = json.loads(data)
+        if "error" in chunk:
+            raise error_of(chunk, response.status_code)
+        yield chunk
+
+
+def _add_chunk(chunk: Any, answer: Answer) -> tuple[str, str]:
+    """Add one chunk to the answer, and return its text and its reasoning."""
+    if usage := chunk.get("usage"):
+        answer.prompt_tokens, answer.completion_tokens = usage["prompt_tokens"], usage["completion_tokens"]
+    text = reasoning = finish_reason = ""
+    for choice in chunk.get("choices", []):
+        text += choice.get("text") or choice.get("delta", {}).get("content") or ""
+        reasoning += choice.get("delta", {}).get("reasoning_content") or ""
+        finish_reason = choice.get("finish_reason") or ""
+    if text or reasoning or finish_reason:
+        answer.add(text, finish_reason)
+    return text, reasoning
+
+
+@contextmanager
+def _show_waiting(dials: Dials) -> Generator[Callable[[], None]]:
+    """Show what the request is waiting for, until the yielded function is called."""
+    stopped = threading.Event()
+    if not err.is_terminal:
+        yield stopped.set
+        return
+    steps, drawing = Steps(), threading.Lock()
+
+    def follow() -> None:
+        while not stopped.wait(_PROGRESS_SECONDS):
+            state = _current_state(dials)
+            with drawing:
+                if not stopped.is_set():  # the answer may have begun meanwhile
+                    steps.tell(state)
+
+    def stop() -> None:
+        if not stopped.is_set():
+            with drawing:
+                stopped.set()
+                steps.stop()
+
+    follower = threading.Thread(target=follow, name="progress", daemon=True)
+    steps.tell(f"asking {dials.model} …")
+    follower.start()
+    try:
+        yield stop
+    finally:
+        stop()
+
+
+def _current_state(dials: Dials) -> str:
+    from meshinfer.cli.agent_client import get
+
+    try:
+        instances = get(dials.url, dials.api_key, "/instance")["instances"]
+    except MeshinferError:
+        return f"asking {dials.model} …"  # the request itself will report the error
+    for instance in instances:
+        if instance["model_id"] == dials.model and instance["state"] != "ready":
+            return loading_text(instance, dials.url, dials.api_key)
+    return f"asking {dials.model} …"

@@ -1,0 +1,205 @@
+"""The agent that `meshinfer run` starts: a detached `meshinfer up`, which outlives the terminal.
+
+Its files in the home:
+
+    start.lock         held by the command that starts or restarts it, so that two commands start one agent
+    agent.background   its process id; an agent with another id belongs to a terminal or a service
+    agent.log          its output; `agent.log.1` is that of the start before
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import filelock
+import psutil
+
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.leave import end_agent
+from meshinfer.cli.load import is_answering
+from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
+from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
+
+LOG_NAME = "agent.log"
+START_SECONDS = 300.0
+"""Importing libraries takes seconds. The first start also compiles the CPU kernels, for minutes on a busy machine."""
+DISCOVERY_SECONDS = 5.0
+"""How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
+delays the first answer of a laptop that is alone."""
+
+_PID_NAME = "agent.background"
+_POLL_SECONDS = 0.1
+_PATH_VARIABLES = ("MESHINFER_MODELS", "MESHINFER_CACHE", "MESHINFER_WHEEL_DIR", "HF_HOME", "HF_HUB_CACHE")
+"""Made absolute: the agent works in its home, so that it keeps no disk from being unmounted."""
+_ERROR_PREFIX = "meshinfer: "
+
+
+def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
+    """The URL of the home's agent, and whether this call has started it.
+
+    Raises:
+        MeshinferError: it does not start. The text has the agent's own error.
+    """
+    if url := api_of(home):
+        return url, False
+    with _starting(home):
+        if url := _await_agent(home):
+            return url, False
+        return _start(home, {**os.environ, **({"MESHINFER_API_KEY": api_key} if api_key else {})}), True
+
+
+def runs_in_background(home: Path) -> bool:
+    """Whether the home's agent is one that `ensure_agent` started."""
+    try:
+        return (home / _PID_NAME).read_text().strip() == str(pid_of(home))
+    except (OSError, ValueError):
+        return False
+
+
+def environment_of(home: Path) -> Mapping[str, str]:
+    """The environment variables of the home's agent, or of this process if those cannot be read."""
+    pid = pid_of(home)
+    with suppress(psutil.Error):
+        return psutil.Process(pid).environ() if pid else os.environ
+    return os.environ
+
+
+def restart_agent(home: Path) -> str:
+    """End the background agent in order and start it again, with the same environment. Returns its URL."""
+    settings_of(home)  # a mistake in the file must not cost the running agent
+    with _starting(home):
+        environment = dict(environment_of(home))
+        if agent_runs(home):
+            end_agent(home)
+        return _start(home, environment)
+
+
+def await_others(url: str, api_key: str) -> list[str]:
+    """The names of the other nodes, as soon as a new agent has found one. Empty after `DISCOVERY_SECONDS` without any."""
+    deadline, own = time.monotonic() + DISCOVERY_SECONDS, get(url, api_key, "/node_id")
+    with err.status("looking for other laptops …"):
+        while len(nodes := get(url, api_key, "/topology")["nodes"]) < 2 and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+    return [printable(node["name"]) for node_id, node in nodes.items() if node_id != own]
+
+
+def is_busy(home: Path) -> bool:
+    """Whether a restart of the home's agent could end an answer or a download of the agent."""
+    url, api_key = api_of(home), api_key_of(home)
+    if url is None:
+        return False
+    try:
+        pulls, instances = get(url, api_key, "/pulls")["pulls"], get(url, api_key, "/instance")["instances"]
+    except MeshinferError:
+        return True
+    return any(pull["failure"] is None for pull in pulls) or any(map(is_answering, instances))
+
+
+def api_key_of(home: Path) -> str:
+    """The API key that the home's background agent requires, or ""."""
+    return environment_of(home).get("MESHINFER_API_KEY") or stored_api_key(home)
+
+
+def make_way(home: Path) -> None:
+    """End the background agent, if there is one, so that an agent with the user's own options can have the home."""
+    if runs_in_background(home):
+        err.print("Taking over from the agent that runs in the background.", style="dim")
+        end_agent(home)
+
+
+@contextmanager
+def _starting(home: Path) -> Generator[None]:
+    make_home(home)
+    lock = filelock.FileLock(home / "start.lock")
+    try:
+        try:
+            lock.acquire(timeout=0)
+        except filelock.Timeout:
+            with err.status("another command is starting the agent …"):
+                lock.acquire(timeout=START_SECONDS)
+    except OSError as error:
+        raise BadInput(f"no agent can be started in {home}: {error.strerror or error}") from error
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _await_agent(home: Path, process: subprocess.Popen[bytes] | None = None) -> str | None:
+    """The URL of the agent that is starting; None if there is none, or it ends first."""
+    deadline, steps = time.monotonic() + START_SECONDS, Steps()
+    try:
+        while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"
+                )
+            begun = [line for line in _log(home).splitlines() if line.startswith("starting: ")] if process else []
+            steps.tell(begun[-1] if begun else "starting the agent …")
+            time.sleep(_POLL_SECONDS)
+    finally:
+        steps.stop()
+    return url
+
+
+def _start(home: Path, environment: Mapping[str, str]) -> str:
+    # -P: a folder named meshinfer in the working directory is not the package.
+    command = [sys.executable, "-P", "-m", "meshinfer.cli", "up", "--home", str(home)]
+    settings = settings_of(home)
+    if "api_port" not in chosen_values(home) and not _is_free(settings.api_host, settings.api_port):
+        command += ["--api-port", "0"]
+    paths = {
+        name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))
+    }
+    log = home / LOG_NAME
+    try:
+        with suppress(FileNotFoundError):
+            log.replace(home / f"{LOG_NAME}.1")
+        log.touch(mode=0o600)
+        with log.open("ab") as output:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                cwd=home,
+                env={**environment, **paths, "MESHINFER_HOME": str(home), "FORCE_COLOR": "0"},
+                start_new_session=True,
+            )
+        (home / _PID_NAME).write_text(f"{process.pid}\n")
+    except OSError as error:
+        raise BadInput(f"no agent can be started in {home}: {error.strerror}", do="check the disk") from error
+    url = _await_agent(home, process)
+    process.returncode = process.returncode or 0  # it is meant to outlive this object, which would warn of that
+    if url is None:
+        text = _log(home)
+        _, found, error_text = text.rpartition(f"\n{_ERROR_PREFIX}")
+        cause = error_text.strip() if found else "".join(text.strip().splitlines()[-1:])
+        raise MeshinferError(
+            f"the agent did not start: {cause}", do=f"`meshinfer config` changes its settings; its log is {log}"
+        )
+    return url
+
+
+def _log(home: Path) -> str:
+    try:
+        return "\n" + (home / LOG_NAME).read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def _is_free(host: str, port: int) -> bool:
+    try:
+        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,320 @@
+"""A conversation in the terminal, and its `/` commands, which follow Ollama's."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import math
+import re
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from meshinfer.base.decoding import decode_text
+from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.files import write_atomically
+from meshinfer.cli.answers import Dials, Message, reserve, show_answer, terminal_page
+from meshinfer.cli.asked_agent import mesh_model_ids
+from meshinfer.cli.inventory import print_model
+from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
+from meshinfer.cli.model_choice import model_among
+from meshinfer.cli.options import home_or_default
+from meshinfer.cli.terminal import Table, err, out, printable, show_error
+
+HELP = (
+    ("/set system TEXT", "Set the system prompt"),
+    ("/set parameter NAME VALUE", "Set temperature, seed, max_tokens, num_ctx, top_p, …; without a value, reset it"),
+    ("/set think, nothink", "Switch a model's reasoning on or off"),
+    ("/set format json, noformat", "Ask for JSON, or for any text"),
+    ("/set verbose, quiet", "Show or hide the speed of answers"),
+    ("/set history, nohistory", "Store what you type for later conversations, or not"),
+    ("/show info, parameters, system", "Show the model, the parameters or the system prompt"),
+    ("/list", "List the mesh's models and the saved conversations"),
+    ("/model MODEL", "Continue this conversation with another model"),
+    ("/save NAME", "Save this conversation"),
+    ("/load NAME", "Continue a saved conversation, or start over with a model"),
+    ("/clear", "Start over; /new does the same"),
+    ("/bye", "End; Ctrl-D does the same"),
+    ('""", Alt-Enter', "Write several lines"),
+    ("Up, Ctrl-R, Tab", "Recall a message, search the history, complete a command"),
+    ("Ctrl-C", "Stop an answer"),
+)
+PARAMETERS: Mapping[str, type] = {
+    **dict.fromkeys(("max_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
+    **dict.fromkeys(
+        ("temperature", "top_p", "min_p", "repeat_penalty", "presence_penalty", "frequency_penalty"), float
+    ),
+    "stop": list,
+}
+_SWITCHES: Mapping[str, tuple[str, Any]] = {
+    "think": ("enable_thinking", True),
+    "nothink": ("enable_thinking", False),
+    "format json": ("response_format", {"type": "json_object"}),
+    "noformat": ("response_format", None),
+}
+_SETTABLE = (
+    "system",
+    "parameter",
+    "think",
+    "nothink",
+    "format",
+    "noformat",
+    "verbose",
+    "quiet",
+    "history",
+    "nohistory",
+)
+_ENDS = ("/bye", "/exit", "/quit")
+_COMMAND = re.compile(r"(/[a-z]+|/\?)(?:[ \t]+(.*))?|(/set)[ \t]+(system\s(?s:.*))", re.IGNORECASE)
+"""A path such as /usr/bin, or pasted lines that begin with a slash, are a message."""
+
+
+class _Saved(msgspec.Struct):
+    """The file of a saved conversation."""
+
+    model: str
+    messages: list[Message]
+    max_tokens: int | None = None
+    temperature: float | None = None
+    seed: int | None = None
+    options: dict[str, Any] = {}
+
+
+def converse(dials: Dials, messages: list[Message], home: Path | None, *, verbose: bool = False) -> None:
+    """Hold a conversation until the user ends it."""
+    conversation = Conversation(dials, messages, home, verbose=verbose)
+    editor = LineEditor(conversation.history, conversation.words_after)
+    err.print(f"Talking to {dials.model}. Ctrl-D or /bye ends it.", style="dim")
+    with editor.holding_terminal():
+        while True:
+            try:
+                if not conversation.handle(editor.read()):
+                    return
+            except EOFError:
+                return
+            except KeyboardInterrupt:
+                err.print("Ctrl-D or /bye ends the conversation.", style="dim")
+
+
+class Conversation:
+    """The messages so far, and the settings of the next request."""
+
+    def __init__(self, dials: Dials, messages: list[Message], home: Path | None, *, verbose: bool = False) -> None:
+        self.dials, self.messages = dials, list(messages)
+        self.history = PrivateHistory(home_or_default(home) / "chat-history")
+        self._home, self._verbose, self._shows_speed = home, verbose, True
+        self._saved = home_or_default(home) / "chats"
+        self._commands: dict[str, Callable[[str], None]] = {
+            "/set": self._set,
+            "/show": self._show,
+            "/list": self._list,
+            "/model": self._model,
+            "/save": self._save,
+            "/load": self._load,
+            **dict.fromkeys(("/clear", "/new"), self._clear),
+            **dict.fromkeys(("/help", "/?"), self._help),
+        }
+
+    def handle(self, typed: str) -> bool:
+        """Run a command or ask the model. False if the conversation has ended."""
+        found = _COMMAND.fullmatch(typed.rstrip())
+        try:
+            if found:
+                name, rest = (found[1] or found[3]).lower(), found[2] or found[4] or ""
+                if name in _ENDS:
+                    return False
+                self._command(name)(rest)
+            elif text := unquoted(typed):
+                self._ask(text)
+        except MeshinferError as error:
+            show_error(error, self._home, verbose=self._verbose)
+        return True
+
+    def words_after(self, words: list[str]) -> Iterable[str]:
+        """The completions that can follow these words."""
+        match words:
+            case []:
+                return [*self._commands, "/bye"]
+            case ["/set"]:
+                return _SETTABLE
+            case ["/set", "parameter"]:
+                return PARAMETERS
+            case ["/set", "format"]:
+                return ["json"]
+            case ["/show"]:
+                return ["info", "parameters", "system"]
+            case ["/model" | "/load" | "/save" as name]:
+                models: list[str] = []
+                with suppress(MeshinferError):
+                    models = [] if name == "/save" else self._models()
+                return [*models, *([] if name == "/model" else self._saved_names())]
+            case _:
+                return []
+
+    def _ask(self, text: str) -> None:
+        asked, page = [*self.messages, {"role": "user", "content": text}], terminal_page()
+        try:
+            answer = show_answer(self.dials, asked, page, with_speed=self._shows_speed)
+        except KeyboardInterrupt:  # closing the stream has ended the answer on all nodes
+            err.print("Stopped.", style="dim")
+            if page.text:
+                self.messages = [*asked, {"role": "assistant", "content": page.text}]
+        else:
+            self.messages = [*asked, {"role": "assistant", "content": answer.text}]
+            self.dials = replace(self.dials, continues=answer.is_continuation)
+        err.print()
+
+    def _command(self, name: str) -> Callable[[str], None]:
+        if name not in self._commands:
+            raise BadInput(
+                f"there is no command {name}",
+                expected=" or ".join(difflib.get_close_matches(name, [*self._commands, *_ENDS])),
+                do="/help lists the commands. To send it as a message, begin with a space",
+            )
+        return self._commands[name]
+
+    def _help(self, _: str) -> None:
+        for usage, effect in HELP:
+            err.print(f"  {usage:<32}{effect}", soft_wrap=True)
+
+    def _clear(self, _: str) -> None:
+        self.messages = [each for each in self.messages if each["role"] == "system"]
+        _say("Cleared the conversation.")
+
+    def _set(self, rest: str) -> None:
+        what, value = _first_word(rest)
+        if what == "system":
+            system = [{"role": "system", "content": unquoted(value)}] if unquoted(value) else []
+            self.messages = [*system, *(each for each in self.messages if each["role"] != "system")]
+            _say("Set the system prompt." if system else "Removed the system prompt.")
+            return
+        if what == "parameter":
+            self._set_parameter(*_first_word(value))
+            return
+        switch = f"{what} {value}".strip()
+        if switch in _SWITCHES:
+            self._set_option(*_SWITCHES[switch])
+        elif switch in {"verbose", "quiet"}:
+            self._shows_speed = switch == "verbose"
+        elif switch in {"history", "nohistory"}:
+            self.history.is_recording = switch == "history"
+        else:
+            raise BadInput(f"cannot set {switch!r}", expected=", ".join(_SETTABLE).replace(" format", " format json"))
+        _say(f"Set {switch}.")
+
+    def _set_parameter(self, name: str, text: str) -> None:
+        name = {"num_predict": "max_tokens", "context": "num_ctx", "repetition_penalty": "repeat_penalty"}.get(
+            name, name
+        )
+        value = _parameter_value(name, text)
+        if name == "num_ctx":
+            reserve(self.dials, value, None)
+        elif name in {"max_tokens", "temperature", "seed"}:
+            self.dials = replace(self.dials, **{name: value})
+        else:
+            self._set_option("repetition_penalty" if name == "repeat_penalty" else name, value)
+        _say(f"Reset {name}." if value is None else f"Set {name} to {text}.")
+
+    def _set_option(self, name: str, value: Any) -> None:
+        options = {**self.dials.options, name: value}
+        self.dials = replace(self.dials, options={key: each for key, each in options.items() if each is not None})
+
+    def _show(self, what: str) -> None:
+        dials = self.dials
+        if what in {"", "info"}:
+            print_model(dials.url, dials.api_key, dials.model)
+        elif what == "parameters":
+            table = Table("", "")
+            values = {"temperature": dials.temperature, "seed": dials.seed, "max_tokens": dials.max_tokens}
+            for name, value in {**values, **dials.options}.items():
+                table.add_row(f"  {name}", "default" if value is None else json.dumps(value, ensure_ascii=False))
+            out.print(table, crop=False)
+        elif what == "system":
+            texts = [each["content"] for each in self.messages if each["role"] == "system"]
+            out.print(printable("\n".join(texts)) or "There is no system prompt.", soft_wrap=True)
+        else:
+            raise BadInput(f"cannot show {what!r}", expected="info, parameters or system")
+
+    def _list(self, _: str) -> None:
+        for name in (*self._models(), *(f"{name} (saved conversation)" for name in self._saved_names())):
+            out.print(printable(f"  {name}"), soft_wrap=True)
+
+    def _model(self, name: str) -> None:
+        if name:
+            held = self._models()
+            model = model_among(name, held)
+            if model not in held:
+                raise UnknownModel(
+                    f"the mesh has no model {name!r}", do=f"/list shows its models; `meshinfer pull {name}` gets one"
+                )
+            self.dials = replace(self.dials, model=model, continues=False)
+        _say(f"Talking to {self.dials.model}.")
+
+    def _save(self, name: str) -> None:
+        if not re.fullmatch(r"\w[\w .:-]{0,59}", name):
+            raise BadInput(f"cannot save as {name!r}", expected="/save NAME, with letters, digits, spaces, '.' and '-'")
+        dials, path = self.dials, self._saved / f"{name}.json"
+        saved = _Saved(dials.model, self.messages, dials.max_tokens, dials.temperature, dials.seed, dict(dials.options))
+        try:
+            write_atomically(path, msgspec.json.format(msgspec.json.encode(saved)))
+        except OSError as error:
+            raise BadInput(f"{path} cannot be written: {error.strerror}") from error
+        _say(f"Saved in {path}. `/load {name}` continues it.")
+
+    def _load(self, name: str) -> None:
+        if not name:
+            raise BadInput("/load needs a name", expected="a model or a saved conversation", do="/list shows them")
+        if name not in self._saved_names():
+            self._model(name)
+            self._clear("")
+            return
+        path = self._saved / f"{name}.json"
+        try:
+            saved = msgspec.json.decode(decode_text(path.read_bytes()), type=_Saved)
+        except (OSError, msgspec.DecodeError) as error:
+            raise BadInput(f"{path} is not a saved conversation: {error}") from error
+        if not all({"role", "content"} <= each.keys() for each in saved.messages):
+            raise BadInput(f"{path} has a message without a role or content")
+        url, api_key = self.dials.url, self.dials.api_key
+        self.dials = Dials(
+            url, api_key, saved.model, saved.max_tokens, saved.temperature, saved.seed, options=saved.options
+        )
+        self.messages = saved.messages
+        _say(f"Continuing {name} with {saved.model}, after {len(saved.messages)} messages.")
+
+    def _models(self) -> list[str]:
+        return sorted(mesh_model_ids(self.dials.url, self.dials.api_key))
+
+    def _saved_names(self) -> list[str]:
+        return sorted(path.stem for path in self._saved.glob("*.json"))
+
+
+def _parameter_value(name: str, text: str) -> Any:
+    """The value of `/set parameter`; None for the default."""
+    if name not in PARAMETERS:
+        raise BadInput(f"there is no parameter {name!r}", expected=", ".join(PARAMETERS))
+    kind = PARAMETERS[name]
+    if not text or (name == "max_tokens" and text in {"-1", "-2"}):  # Ollama's values for no limit
+        return None
+    least = {"max_tokens": 1, "num_ctx": 1, "temperature": 0}.get(name, -math.inf)
+    with suppress(ValueError, OverflowError):
+        if kind is list:
+            return shlex.split(text)
+        if math.isfinite(value := kind(text)) and value >= least:
+            return value
+    expected = {int: "a whole number", float: "a number"}.get(kind, "words, in quotes if they have spaces")
+    raise BadInput(f"{name} cannot be {text!r}", expected=f"{expected} of at least {least}" if least >= 0 else expected)
+
+
+def _first_word(text: str) -> tuple[str, str]:
+    first, rest = [*text.split(None, 1), "", ""][:2]
+    return first.lower(), rest
+
+
+def _say(text: str) -> None:
+    err.print(printable(text), style="dim", soft_wrap=True)

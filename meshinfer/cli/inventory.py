@@ -1,0 +1,225 @@
+"""Ollama's verbs for the models at hand: `meshinfer list`, `ps`, `show` and `rm`."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.text import Text
+
+from meshinfer.base.errors import BadInput, Refused
+from meshinfer.base.units import format_bytes
+from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
+from meshinfer.cli.completion import mesh_models
+from meshinfer.cli.hints import with_home
+from meshinfer.cli.load import cache_tokens, is_answering
+from meshinfer.cli.models import remove_model
+from meshinfer.cli.options import (
+    ApiKeyOption,
+    ApiOption,
+    HomeOption,
+    JsonOption,
+    ModelArgument,
+    VerboseOption,
+    home_or_default,
+    model_name,
+)
+from meshinfer.cli.plan import route
+from meshinfer.cli.settings_file import models_path_of
+from meshinfer.cli.status import name_of
+from meshinfer.cli.terminal import Table, err, out, print_json, printable
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+
+def list_usable(
+    part: Annotated[str, typer.Argument(metavar="PART", help="Only models with this in their name.")] = "",
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the models that need no download: those of the mesh, and those of Ollama, LM Studio and the hub's cache."""
+    rows = [row for row in _usable(home, api, api_key) if part.casefold() in row["id"].casefold()]
+    if as_json:
+        print_json(rows)
+        return
+    table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",))
+    for row in rows:
+        where = printable(", ".join(row["where"]))
+        table.add_row(printable(row["id"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
+    out.print(table, crop=False)
+    err.print(with_home("`meshinfer models list` also shows models to download.", home), style="dim", soft_wrap=True)
+
+
+def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
+    from meshinfer.cli.agent_client import get
+    from meshinfer.models.other_stores import found_models
+    from meshinfer.models.store import ModelStore
+
+    def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
+        return {"id": model, "digest": digest, "size_bytes": size_bytes, "where": where}
+
+    rows: dict[str, dict[str, Any]] = {}
+    if found := _instances(api, home, api_key):
+        nodes = get(found[0], api_key, "/topology")["nodes"]
+        for each in get(found[0], api_key, "/models")["models"]:
+            where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
+            rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
+    if not api:
+        for held in ModelStore(models_path_of(home), home_or_default(home)).held():
+            rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
+        for other in found_models():
+            if not other.problem:
+                rows.setdefault(other.model_id, row(other.name, "", other.size_bytes, [other.program]))
+    return list(rows.values())
+
+
+def ps(
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    verbose: VerboseOption = False,
+) -> None:
+    """List the loaded models, with their memory and the layers on each node."""
+    from meshinfer.cli.agent_client import get
+
+    url, instances = _instances(api, home, api_key) or ("", [])
+    if as_json:
+        print_json(instances)
+        return
+    headings = (
+        "NAME",
+        "SIZE",
+        "PROCESSOR",
+        "CONTEXT",
+        "KV CACHE",
+        "STATE",
+        "LAYERS",
+        *(["INSTANCE"] if verbose else []),
+    )
+    table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
+    nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
+    models = get(url, api_key, "/models")["models"] if instances else []
+    contexts = {each["model_id"]: each.get("context_length") for each in models}
+    for each in instances:
+        hosts = [nodes[seat["node_id"]] for seat in each["seats"] if seat["node_id"] in nodes]
+        table.add_row(
+            each["model_id"],
+            format_bytes(sum(seat.get("resident_bytes", 0) for seat in each["seats"])),
+            printable(", ".join(dict.fromkeys(host["accelerator"] for host in hosts))),
+            str(contexts.get(each["model_id"]) or "-"),
+            str(cache_tokens(each["placement"])),
+            _state(each),
+            route(each, nodes),
+            *([each["instance_id"]] if verbose else []),
+        )
+    out.print(table, crop=False)
+    if not url:
+        err.print(with_home("No agent runs. `meshinfer run MODEL` starts one.", home), style="dim", soft_wrap=True)
+
+
+def _state(instance: Any) -> str:
+    if instance["state"] == "ready":
+        return "answering" if is_answering(instance) else "ready"
+    return "broken" if instance["state"] == "broken" else f"{instance['state']} {instance['progress']:.0%}"
+
+
+def _instances(api: str | None, home: Path | None, api_key: str) -> tuple[str, list[Any]] | None:
+    """The agent's URL and the mesh's instances. None if no agent runs, unless `--api` names one."""
+    from meshinfer.cli.agent_client import NoAgent, get
+
+    try:
+        url = agent_url(api, home)
+        return url, get(url, api_key, "/instance")["instances"]
+    except NoAgent:
+        if api:
+            raise
+        return None
+
+
+def show(
+    model: ModelArgument,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Show a model's architecture, size, context and capabilities. Starts the agent in the background if none runs."""
+    from meshinfer.cli.agent_client import post
+    from meshinfer.cli.providing import provide_agent
+
+    url = provide_agent(api, home, api_key)
+    model = mesh_model(url, api_key, model)
+    if as_json:
+        print_json(post(url, api_key, "/api/show", {"model": model}))
+    else:
+        print_model(url, api_key, model)
+
+
+def print_model(url: str, api_key: str, model: str) -> None:
+    """Print the facts about a model of the mesh."""
+    from meshinfer.cli.agent_client import post
+
+    shown = post(url, api_key, "/api/show", {"model": model})
+    details, info = shown["details"], shown["model_info"]
+    family = details["family"]
+    table = Table("", "")
+    for label, value in (
+        ("architecture", family),
+        ("parameters", details["parameter_size"]),
+        ("layers", info[f"{family}.block_count"]),
+        ("context length", info[f"{family}.context_length"]),
+        ("embedding length", info[f"{family}.embedding_length"]),
+        ("quantization", details["quantization_level"]),
+        ("capabilities", ", ".join(shown["capabilities"])),
+    ):
+        table.add_row(f"  {label}", printable(str(value)))
+    out.print(Text(model, style="bold"), table, sep="\n", crop=False)
+
+
+def remove(
+    models: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="Names from `meshinfer list`."
+        ),
+    ],
+    home: HomeOption = None,
+    api_key: ApiKeyOption = "",
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name without asking.")] = False,
+) -> None:
+    """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
+    from meshinfer.cli.agent_client import delete, get
+    from meshinfer.models.store import ModelStore
+    from meshinfer.transport.home_lock import api_of
+
+    place = home_or_default(home)
+    store, url = ModelStore(models_path_of(home), place), api_of(place)
+    stored = [*(each.model_id for each in store.held()), *store.unfinished()]
+    known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
+    for model in dict.fromkeys([_confirmed(name, known, stored, yes=yes) for name in models]):
+        if url and model in stored:
+            here, instances = get(url, api_key, "/node_id"), get(url, api_key, "/instance")["instances"]
+            for each in instances:
+                is_here = each["model_id"] == model and any(seat["node_id"] == here for seat in each["seats"])
+                if is_here and not is_answering(each):
+                    delete(url, api_key, f"/instance/{each['instance_id']}")
+        remove_model(model, home, api_key)
+
+
+def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> str:
+    """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
+    from meshinfer.cli.model_choice import model_among, whole_name
+
+    model = model_among(name, known)
+    if yes or model not in stored or whole_name(name, known):
+        return model
+    if not sys.stdin.isatty():
+        raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")
+    if not typer.confirm(f"Delete {model}?", err=True):
+        raise Refused("nothing was deleted")
+    return model

@@ -1,0 +1,142 @@
+"""Reads the messages of a conversation from the terminal: line editing, history, paste, several lines and completion."""
+
+from __future__ import annotations
+
+import re
+import sys
+import termios
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+
+from prompt_toolkit import PromptSession
+from prompt_toolkit.completion import CompleteEvent, Completer, Completion
+from prompt_toolkit.document import Document
+from prompt_toolkit.enums import DEFAULT_BUFFER
+from prompt_toolkit.filters import has_focus
+from prompt_toolkit.history import FileHistory
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.output import create_output
+from prompt_toolkit.shortcuts import CompleteStyle
+
+from meshinfer.base.files import write_atomically
+
+QUOTES = '"""'
+HISTORY_ENTRIES = 1000
+HISTORY_BYTES = 4 * 2**20
+"""A larger history file loses its older half. Pasted documents make it grow fast."""
+
+_OPENS_QUOTES = re.compile(rf"\s*(/set\s+system\s+)?{QUOTES}")
+
+
+def unquoted(text: str) -> str:
+    """`text` without the triple quotes around it, and without blank lines at its ends. Indentation stays."""
+    bare = text.strip()
+    encloses = bare.count(QUOTES) == 2 or bare.startswith(f"{QUOTES}\n")
+    if len(bare) >= 6 and bare.startswith(QUOTES) and bare.endswith(QUOTES) and encloses:
+        text = bare[3:-3]
+    return re.sub(r"\A\s*\n", "", text.rstrip()) if "\n" in text.strip() else text.strip()
+
+
+class PrivateHistory(FileHistory):
+    """Earlier messages, in a file that only its owner can read. Without a usable file, they last for this conversation."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self._path = path
+        self.is_recording = True
+
+    def load_history_strings(self) -> Iterable[str]:
+        with suppress(OSError):
+            if self._path.stat().st_size > HISTORY_BYTES:
+                newer = self._path.read_bytes()[-HISTORY_BYTES // 2 :]
+                write_atomically(self._path, b"".join(newer.partition(b"\n# ")[1:]))
+            return list(islice(super().load_history_strings(), HISTORY_ENTRIES))
+        return []
+
+    def store_string(self, string: str) -> None:
+        if self.is_recording:
+            with suppress(OSError):
+                self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._path.touch(mode=0o600)
+                super().store_string(_valid(string))
+
+
+class _Words(Completer):
+    def __init__(self, words_after: Callable[[list[str]], Iterable[str]]) -> None:
+        self._words_after = words_after
+
+    def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:  # noqa: ARG002
+        typed = document.text_before_cursor
+        if typed.startswith("/") and "\n" not in typed:
+            *before, last = re.split(" +", typed)
+            yield from (Completion(word, -len(last)) for word in self._words_after(before) if word.startswith(last))
+
+
+class LineEditor:
+    """The prompt. `words_after` gives the completions that can follow the words of a command."""
+
+    def __init__(self, history: PrivateHistory, words_after: Callable[[list[str]], Iterable[str]]) -> None:
+        self._output = create_output(always_prefer_tty=True)
+        self._session: PromptSession[str] = PromptSession(
+            [("bold ansicyan", ">>> ")],
+            multiline=True,
+            prompt_continuation=lambda _width, _line, wraps: "" if wraps else "... ",
+            placeholder=[("ansibrightblack", "Send a message (/help lists commands)")],
+            history=history,
+            completer=_Words(words_after),
+            complete_while_typing=False,
+            complete_style=CompleteStyle.READLINE_LIKE,
+            key_bindings=_keys(),
+            enable_suspend=True,
+            enable_open_in_editor=True,
+            output=self._output,
+        )
+
+    def read(self) -> str:
+        """The next message or command, as typed.
+
+        Raises:
+            EOFError: Ctrl-D.
+            KeyboardInterrupt: Ctrl-C.
+        """
+        try:
+            return _valid(self._session.prompt())
+        finally:
+            self._output.enable_bracketed_paste()
+            self._output.flush()
+
+    @contextmanager
+    def holding_terminal(self) -> Generator[None]:
+        """Keep what is typed or pasted during an answer for the next prompt: not echoed, not cut, and marked as a paste."""
+        terminal = sys.stdin.fileno()
+        usual, quiet = termios.tcgetattr(terminal), termios.tcgetattr(terminal)
+        quiet[3] &= ~(termios.ECHO | termios.ICANON)
+        termios.tcsetattr(terminal, termios.TCSANOW, quiet)
+        try:
+            yield
+        finally:
+            with suppress(OSError, termios.error):  # the terminal may be closed
+                self._output.disable_bracketed_paste()
+                self._output.flush()
+                termios.tcsetattr(terminal, termios.TCSANOW, usual)
+
+
+def _keys() -> KeyBindings:
+    def enter(event: KeyPressEvent) -> None:
+        buffer = event.current_buffer
+        if _OPENS_QUOTES.match(buffer.text) and buffer.text.count(QUOTES) % 2:
+            buffer.insert_text("\n")
+        else:
+            buffer.validate_and_handle()
+
+    keys = KeyBindings()
+    keys.add("enter", filter=has_focus(DEFAULT_BUFFER))(enter)
+    keys.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
+    return keys
+
+
+def _valid(text: str) -> str:
+    """`text` without the surrogates that stand for bytes which are not UTF-8."""
+    return text.encode(errors="replace").decode()

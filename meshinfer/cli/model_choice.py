@@ -1,0 +1,81 @@
+"""Which model a command means by a name or by a part of one. Pure.
+
+A whole name always beats a part of another. Otherwise:
+
+    chat, load, show, …   a part selects among the mesh's models
+    run, plan             also among those that can be pulled, if no model of the mesh has it
+    pull                  among both at once
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from meshinfer.api.model_names import mesh_name, model_with_part
+from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.ids import ModelId
+from meshinfer.models.catalogue import KNOWN, parse_model_name
+from meshinfer.models.ollama_names import LATEST
+
+
+def whole_name(name: str, held: Collection[str]) -> str | None:
+    """The one of `held` that `name` is an id, an alias or an Ollama name of.
+
+    Raises:
+        UnknownModel: it names several.
+    """
+    found = _model_id(mesh_name(name, map(ModelId, held)))
+    return found if found in held else None
+
+
+def model_among(name: str, held: Collection[str]) -> str:
+    """The one of `held` that `name` means, else the id that it stands for.
+
+    Raises:
+        UnknownModel: it can mean several, or it means none and is no id.
+    """
+    found = whole_name(name, held) or model_with_part(name, held) or _model_id(name)
+    if found is None:
+        raise UnknownModel(f"no model is called {name!r}", do="`meshinfer models list` shows the names")
+    return found
+
+
+def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = (), *, prefer_held: bool = True) -> str:
+    """The model that `name` means to a command that can pull it; `name` itself if nothing is known about it.
+
+    Args:
+        name: as typed.
+        held: the ids of the models that need no pull.
+        elsewhere: the names of models in other programs' stores.
+        prefer_held: a part that a held model has means that one, even if other models have it too.
+
+    Raises:
+        UnknownModel: it can mean several models.
+    """
+    plain = name.strip().removesuffix(LATEST).casefold()
+    if exact := _spelled(plain, held) or _spelled(plain, elsewhere):
+        return exact
+    aliases = {known.alias: known.model_id for known in KNOWN}
+    if plain in aliases or "/" in plain:  # a whole name of the catalogue or the hub
+        model_id = _model_id(name) or name
+        return _spelled(model_id.casefold(), held) or model_id
+    if found := whole_name(name, held):
+        return found
+    if (tagged := _model_id(name)) in aliases.values():
+        return tagged or name
+    pullable = [alias for alias, model_id in aliases.items() if model_id not in held]
+    for names in (held, elsewhere, pullable) if prefer_held else ([*held, *elsewhere, *pullable],):
+        if found := model_with_part(name, names):
+            return aliases.get(found, found)
+    return name
+
+
+def _spelled(plain: str, names: Iterable[str]) -> str | None:
+    return next((name for name in sorted(names) if name.removesuffix(LATEST).casefold() == plain), None)
+
+
+def _model_id(name: str) -> str | None:
+    try:
+        return parse_model_name(name)
+    except BadInput:
+        return None

@@ -1,0 +1,126 @@
+"""Provides what a command needs for an answer: a running agent, the model's files, and the loaded model."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from rich.text import Text
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.cli.agent_client import NoAgent, get, stream_lines
+from meshinfer.cli.answers import Dials
+from meshinfer.cli.asked_agent import mesh_model_ids
+from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
+from meshinfer.cli.hints import home_option
+from meshinfer.cli.load import Loader
+from meshinfer.cli.model_choice import model_to_get
+from meshinfer.cli.models import get_model
+from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
+from meshinfer.cli.progress import bars
+from meshinfer.cli.settings_file import models_path_of, settings_of
+from meshinfer.cli.terminal import Steps, err
+from meshinfer.mesh.address_book import AddressBook
+from meshinfer.models.other_stores import found_models
+from meshinfer.models.progress import Progress
+from meshinfer.models.pull import is_path
+from meshinfer.models.store import ModelStore
+from meshinfer.transport.home_lock import agent_runs, api_of
+
+
+def provide_agent(api: str | None, home: Path | None, api_key: str) -> str:
+    """The URL of the agent that the options select, as in `asked_agent`. If none runs, the home's is started."""
+    if api:
+        return api
+    place = home_or_default(home).absolute()
+    if home is None and not agent_runs(place):
+        with suppress(MeshinferError):
+            get(DEFAULT_API_URL, api_key, "/node_id")
+            return DEFAULT_API_URL
+    expects_others = _expects_others(place)
+    url, is_new = ensure_agent(place, api_key)
+    if is_new:
+        _print_started(url, place)
+        if expects_others:
+            await_others(url, api_key)
+    return url
+
+
+def _expects_others(home: Path) -> bool:
+    """Whether the home has met other nodes, or has joined a mesh without having run since."""
+    if api_of(home):
+        return False
+    settings = settings_of(home)
+    if settings.peers or settings.mesh_key_file or AddressBook(home / "address-book.json").entries():
+        return True
+    return _has_new_code(home)
+
+
+def _has_new_code(home: Path) -> bool:
+    """Whether the join code was stored after the last start in the background."""
+    code, log = home / "join-code", home / LOG_NAME
+    return code.exists() and (not log.exists() or log.stat().st_mtime < code.stat().st_mtime)
+
+
+def _print_started(url: str, home: Path) -> None:
+    option = home_option(home)
+    err.print("The agent runs in the background now.")
+    for label, text in (
+        ("Page and API", url),
+        ("Add a laptop", f"meshinfer invite{option}"),
+        ("Stop it", f"meshinfer leave{option}"),
+        ("Log", str(home / LOG_NAME)),
+    ):
+        err.print(Text(f"  {label:<14}", style="dim") + Text(text), soft_wrap=True)
+
+
+def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
+    """The id of the model that `name` means. If the mesh lacks it, it is pulled to the node at `url`.
+
+    Raises:
+        MeshinferError: the name is unknown or ambiguous, or the pull fails.
+    """
+    place = home_or_default(home)
+    is_own = (api_of(place) or "") == url.replace("//localhost:", "//127.0.0.1:")
+    held = mesh_model_ids(url, api_key)
+    found = {each.name: each.model_id for each in found_models()} if is_own else {}
+    what = name if is_path(name) else model_to_get(name, held, found)
+    if (model := found.get(what, what)) in held:
+        return model
+    if is_own:
+        return get_model(what, place, api_key, look_again=False).card.model_id
+    if is_path(what):
+        raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
+    with bars() as show:
+        for line in stream_lines(url, api_key, "/models/pull", {"model": what}):
+            what = line.get("model_id", what)
+            if "step" in line:
+                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
+    return what
+
+
+def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
+    """The whole name of what `meshinfer pull` is to get, if `what` is a part of one.
+
+    Raises:
+        UnknownModel: it is a part of several.
+    """
+    if is_path(what):
+        return what
+    place = home_or_default(home)
+    held: list[str] = [each.model_id for each in ModelStore(models_path_of(home), place).held()]
+    if url := api_of(place):
+        held += mesh_model_ids(url, api_key)
+    found = found_models()
+    taken = {each.model_id for each in found}
+    others = [each for each in held if each not in taken or each == what]
+    return model_to_get(what, others, [each.name for each in found], prefer_held=False)
+
+
+def preload(dials: Dials) -> None:
+    """Load the model before the first question is typed."""
+    steps = Steps()
+    try:
+        Loader(dials.url, dials.api_key, dials.model).ready({"model_id": dials.model}, lambda _: True, steps.tell)
+    finally:
+        steps.stop()
