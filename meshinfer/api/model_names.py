@@ -14,7 +14,7 @@ from typing import Any
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import NAMED_MODELS, parse_model_name
-from meshinfer.models.ollama_names import LATEST, models_named
+from meshinfer.models.ollama_names import LATEST, models_named, ollama_id
 
 _SEPARATORS = re.compile(r"[-_:\s]")
 
@@ -40,6 +40,8 @@ def mesh_name(name: str, held: Iterable[ModelId]) -> str:
             return name
     except BadInput:
         pass  # not a name of this mesh or the hub
+    if (own := ollama_id(name)) is not None and own in model_ids:
+        return own
     found = [model_id for model_id in model_ids if model_id.casefold() == exact.casefold()]
     if not found and "/" not in exact:
         found = models_named(exact, model_ids)

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 
@@ -45,9 +46,14 @@ def mesh_model(url: str, api_key: str, name: str) -> str:
         NoAgent: there is no agent at `url`.
         UnknownModel: it can mean several models.
     """
-    from meshinfer.cli.model_choice import model_among
+    from meshinfer.cli.model_choice import model_among, whole_name
+    from meshinfer.models.other_stores import find_model
 
-    return model_among(name, mesh_model_ids(url, api_key))
+    held = mesh_model_ids(url, api_key)
+    if model := whole_name(name, held):
+        return model
+    found = find_model(name)  # the agent takes it from the other program's store
+    return found.model_id if found else model_among(name, held)
 
 
 def mesh_model_ids(url: str, api_key: str) -> list[str]:
@@ -56,11 +62,20 @@ def mesh_model_ids(url: str, api_key: str) -> list[str]:
     Raises:
         NoAgent: there is no agent at `url`.
     """
+    return [model["model_id"] for model in _models(url, api_key)]
+
+
+def usable_context(url: str, api_key: str, model: str) -> int | None:
+    """The tokens that a conversation with this model can reach on this mesh; None if the agent does not say."""
+    return next((each.get("context_length") for each in _models(url, api_key) if each["model_id"] == model), None)
+
+
+def _models(url: str, api_key: str) -> list[Any]:
     from meshinfer.base.errors import MeshinferError
     from meshinfer.cli.agent_client import NoAgent, get
 
     try:
-        return [model["model_id"] for model in get(url, api_key, "/models")["models"]]
+        return get(url, api_key, "/models")["models"]
     except NoAgent:
         raise
     except MeshinferError:  # the request that follows will say what is wrong

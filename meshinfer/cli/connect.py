@@ -8,7 +8,7 @@ import typer
 
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.asked_agent import agent_url, mesh_model
+from meshinfer.cli.asked_agent import agent_url, mesh_model, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 
@@ -41,7 +41,8 @@ def connect(
 
     url = agent_url(api, home)
     chosen = mesh_model(url, api_key, model) if model else next(iter(models_to_use(url, api_key)), EXAMPLE_MODEL)
-    values = {"address": url, "model": chosen, "key": api_key or "unused", "context": str(AGENT_CONTEXT)}
+    context = usable_context(url, api_key, chosen) or AGENT_CONTEXT
+    values = {"address": url, "model": chosen, "key": api_key or "unused", "context": str(context)}
     out.print(known.lines(values), soft_wrap=True)
     if known.hint:
         err.print(f"\n{known.advice(values)}", soft_wrap=True)

@@ -11,11 +11,11 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
+from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids, usable_context
 from meshinfer.cli.completion import mesh_models
 from meshinfer.cli.hints import with_home
 from meshinfer.cli.load import cache_tokens, is_answering
-from meshinfer.cli.models import remove_model
+from meshinfer.cli.models import remove_model, store_of
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -27,7 +27,6 @@ from meshinfer.cli.options import (
     model_name,
 )
 from meshinfer.cli.plan import route
-from meshinfer.cli.settings_file import models_path_of
 from meshinfer.cli.status import name_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 
@@ -57,7 +56,6 @@ def list_usable(
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
     from meshinfer.cli.agent_client import get
     from meshinfer.models.other_stores import found_models
-    from meshinfer.models.store import ModelStore
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
         return {"id": model, "digest": digest, "size_bytes": size_bytes, "where": where}
@@ -69,7 +67,7 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
             where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
             rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
     if not api:
-        for held in ModelStore(models_path_of(home), home_or_default(home)).held():
+        for held in store_of(home).held():
             rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
         for other in found_models():
             if not other.problem:
@@ -103,15 +101,13 @@ def ps(
     )
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
     nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
-    models = get(url, api_key, "/models")["models"] if instances else []
-    contexts = {each["model_id"]: each.get("context_length") for each in models}
     for each in instances:
         hosts = [nodes[seat["node_id"]] for seat in each["seats"] if seat["node_id"] in nodes]
         table.add_row(
             each["model_id"],
             format_bytes(sum(seat.get("resident_bytes", 0) for seat in each["seats"])),
             printable(", ".join(dict.fromkeys(host["accelerator"] for host in hosts))),
-            str(contexts.get(each["model_id"]) or "-"),
+            str(usable_context(url, api_key, each["model_id"]) or "-"),
             str(cache_tokens(each["placement"])),
             _state(each),
             route(each, nodes),
@@ -194,11 +190,10 @@ def remove(
 ) -> None:
     """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
     from meshinfer.cli.agent_client import delete, get
-    from meshinfer.models.store import ModelStore
     from meshinfer.transport.home_lock import api_of
 
     place = home_or_default(home)
-    store, url = ModelStore(models_path_of(home), place), api_of(place)
+    store, url = store_of(home), api_of(place)
     stored = [*(each.model_id for each in store.held()), *store.unfinished()]
     known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
     for model in dict.fromkeys([_confirmed(name, known, stored, yes=yes) for name in models]):
@@ -213,10 +208,13 @@ def remove(
 
 def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> str:
     """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
-    from meshinfer.cli.model_choice import model_among, whole_name
+    from meshinfer.cli.model_choice import id_or_name, model_among, whole_name
+    from meshinfer.models.other_stores import find_model
 
+    if name not in stored and (found := find_model(name)):
+        return found.model_id
     model = model_among(name, known)
-    if yes or model not in stored or whole_name(name, known):
+    if yes or model not in stored or whole_name(id_or_name(name), known) == model:
         return model
     if not sys.stdin.isatty():
         raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")

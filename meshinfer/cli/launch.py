@@ -8,9 +8,8 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.api.clients import AGENT_CONTEXT
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
-from meshinfer.cli.asked_agent import agent_url, mesh_model
+from meshinfer.cli.asked_agent import agent_url, mesh_model, usable_context
 from meshinfer.cli.coding_agents import CODING_AGENTS, Served
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
@@ -18,7 +17,7 @@ from meshinfer.cli.terminal import Steps, err
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 _LEAST_CONTEXT = 16384
-"""Tokens. A loaded model with fewer is loaded again: the first request of a coding agent has up to 12,000."""
+"""Tokens. The first request of a coding agent has up to 12,000."""
 
 
 class _NotInstalled(MeshinferError):
@@ -37,8 +36,8 @@ def launch(
         typer.Option(
             "--context",
             min=1,
-            show_default=f"that of the loaded model, or {AGENT_CONTEXT}",
-            help="Context to load the model with, in tokens.",
+            show_default="all that the model and the mesh allow",
+            help="Context for the coding agent, in tokens. Its KV cache is reserved at once.",
         ),
     ] = None,
     home: HomeOption = None,
@@ -78,25 +77,23 @@ def models_to_use(url: str, api_key: str) -> list[str]:
 def _only_model(url: str, api_key: str) -> str:
     found = models_to_use(url, api_key)
     if not found:
-        raise UnknownModel(
-            "the mesh has no model", do="get one, for example with `meshinfer models pull qwen3-30b-a3b`"
-        )
+        raise UnknownModel("the mesh has no model", do="get one, for example with `meshinfer pull qwen3-30b-a3b`")
     if len(found) > 1:
         raise BadInput("several models could be used", expected=f"--model with one of {', '.join(found)}")
     return found[0]
 
 
 def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
-    """The model, loaded with enough context."""
-    from meshinfer.cli.load import Loader
+    """The model, loaded, with the context that a conversation can reach."""
+    from meshinfer.cli.load import Loader, has_cache_for
 
     def suits(placement: Any) -> bool:
-        return placement["context_tokens"] >= (context or _LEAST_CONTEXT)
+        return context is None or has_cache_for(placement, context, None)
 
     steps = Steps()
     try:
-        wish = {"model_id": model, "context": context or AGENT_CONTEXT}
-        instance = Loader(url, api_key, model).ready(wish, suits, steps.tell)
+        instance = Loader(url, api_key, model).ready({"model_id": model, "context": context}, suits, steps.tell)
     finally:
         steps.stop()
-    return Served(url, api_key or "unused", model, instance["placement"]["context_tokens"])
+    usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
+    return Served(url, api_key or "unused", model, min(context or usable, usable))

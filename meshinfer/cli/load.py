@@ -58,7 +58,7 @@ def load(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """Load a model now, so that its first answer does not have to wait."""
+    """Load a model now, and again after each restart of the agent, until `meshinfer unload`."""
     options = context, concurrency, strategy, channel, activations, draft
     if placement is not None and any(each is not None for each in options):
         raise BadInput(
@@ -68,7 +68,7 @@ def load(
     url = agent_url(api, home)
     model = mesh_model(url, api_key, model)
     draft = draft and mesh_model(url, api_key, draft)
-    loader = Loader(url, api_key, model)
+    loader = Loader(url, api_key, model, remembers=True)
     steps = Steps()
     try:
         if placement is None:
@@ -114,8 +114,9 @@ def load(
 class Loader:
     """Places one model through one agent."""
 
-    def __init__(self, url: str, api_key: str, model: str) -> None:
-        self._agent, self._model = (url, api_key), model
+    def __init__(self, url: str, api_key: str, model: str, *, remembers: bool = False) -> None:
+        """With `remembers`, the agent loads the model in the same way after a restart."""
+        self._agent, self._model, self._remembers = (url, api_key), model, remembers
 
     def placement(self, named: str) -> Any:
         """The placement in this file, or with this id.
@@ -155,8 +156,12 @@ class Loader:
         from meshinfer.cli.agent_client import post
 
         running = self._running()
+        if self._remembers:
+            wish = {**wish, "remember": True}
         for instance in running:
             if suits(instance["placement"]):
+                if self._remembers:
+                    post(*self._agent, "/instance", _met_by(wish, instance["placement"]))
                 return self._wait_ready(instance["instance_id"], tell)
         deadline = time.monotonic() + _TOLD_SECONDS
         while any(map(is_answering, running)):
@@ -215,6 +220,13 @@ def has_cache_for(placement: Any, context: int | None, concurrency: int | None) 
     """Whether a placement holds this many conversations of this length without growing."""
     count = concurrency or 1
     return placement["concurrency"] >= count and cache_tokens(placement) >= (context or 1) * count
+
+
+def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
+    """`wish`, completed so that the agent answers it with the running placement and places no second one."""
+    if "placement" in wish:
+        return wish
+    return {**wish, "context": running["context_tokens"], "concurrency": running["concurrency"]}
 
 
 def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from meshinfer.api.model_names import mesh_name, model_with_part
-from meshinfer.base.errors import BadInput, UnknownModel
+from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, parse_model_name
 from meshinfer.models.ollama_names import LATEST
@@ -24,20 +24,17 @@ def whole_name(name: str, held: Collection[str]) -> str | None:
     Raises:
         UnknownModel: it names several.
     """
-    found = _model_id(mesh_name(name, map(ModelId, held)))
+    found = id_or_name(mesh_name(name, map(ModelId, held)))
     return found if found in held else None
 
 
 def model_among(name: str, held: Collection[str]) -> str:
-    """The one of `held` that `name` means, else the id that it stands for.
+    """The one of `held` that `name` means, else `id_or_name(name)`.
 
     Raises:
-        UnknownModel: it can mean several, or it means none and is no id.
+        UnknownModel: it can mean several.
     """
-    found = whole_name(name, held) or model_with_part(name, held) or _model_id(name)
-    if found is None:
-        raise UnknownModel(f"no model is called {name!r}", do="`meshinfer models list` shows the names")
-    return found
+    return whole_name(name, held) or model_with_part(name, held) or id_or_name(name)
 
 
 def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = (), *, prefer_held: bool = True) -> str:
@@ -57,12 +54,12 @@ def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = 
         return exact
     aliases = {known.alias: known.model_id for known in KNOWN}
     if plain in aliases or "/" in plain:  # a whole name of the catalogue or the hub
-        model_id = _model_id(name) or name
+        model_id = id_or_name(name)
         return _spelled(model_id.casefold(), held) or model_id
     if found := whole_name(name, held):
         return found
-    if (tagged := _model_id(name)) in aliases.values():
-        return tagged or name
+    if (tagged := id_or_name(name)) in aliases.values():
+        return tagged
     pullable = [alias for alias, model_id in aliases.items() if model_id not in held]
     for names in (held, elsewhere, pullable) if prefer_held else ([*held, *elsewhere, *pullable],):
         if found := model_with_part(name, names):
@@ -74,8 +71,9 @@ def _spelled(plain: str, names: Iterable[str]) -> str | None:
     return next((name for name in sorted(names) if name.removesuffix(LATEST).casefold() == plain), None)
 
 
-def _model_id(name: str) -> str | None:
+def id_or_name(name: str) -> str:
+    """The id of a model of the catalogue or the hub. Any other name stays as it is."""
     try:
         return parse_model_name(name)
     except BadInput:
-        return None
+        return name

@@ -49,6 +49,15 @@ def _memory_here(text: str) -> int:
 memory_size = reads(_memory_here, "SIZE")
 
 
+def _memory_text(text: str) -> str:
+    _memory_here(text)
+    return text
+
+
+memory_text = reads(_memory_text, "SIZE")
+"""A valid amount as it was typed: a percentage means something else than a size."""
+
+
 duration = reads(parse_duration, "DURATION")
 
 

@@ -15,16 +15,15 @@ from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.hints import home_option
 from meshinfer.cli.load import Loader
 from meshinfer.cli.model_choice import model_to_get
-from meshinfer.cli.models import get_model
+from meshinfer.cli.models import get_model, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.cli.progress import bars
-from meshinfer.cli.settings_file import models_path_of, settings_of
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err
 from meshinfer.mesh.address_book import AddressBook
-from meshinfer.models.other_stores import found_models
+from meshinfer.models.other_stores import find_model, found_models
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull import is_path
-from meshinfer.models.store import ModelStore
 from meshinfer.transport.home_lock import agent_runs, api_of
 
 
@@ -83,7 +82,9 @@ def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
     place = home_or_default(home)
     is_own = (api_of(place) or "") == url.replace("//localhost:", "//127.0.0.1:")
     held = mesh_model_ids(url, api_key)
-    found = {each.name: each.model_id for each in found_models()} if is_own else {}
+    found = (
+        {each.name: each.model_id for each in found_models() if not each.problem or each.name == name} if is_own else {}
+    )
     what = name if is_path(name) else model_to_get(name, held, found)
     if (model := found.get(what, what)) in held:
         return model
@@ -105,10 +106,10 @@ def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
     Raises:
         UnknownModel: it is a part of several.
     """
-    if is_path(what):
+    if is_path(what) or find_model(what):
         return what
     place = home_or_default(home)
-    held: list[str] = [each.model_id for each in ModelStore(models_path_of(home), place).held()]
+    held: list[str] = [each.model_id for each in store_of(home).held()]
     if url := api_of(place):
         held += mesh_model_ids(url, api_key)
     found = found_models()

@@ -107,7 +107,14 @@ def with_values(settings: Settings, assignments: Iterable[str]) -> Settings:
         if not equals:
             raise BadInput(f"{assignment!r} has no value", expected="NAME=VALUE")
         values[field] = parse_value(field, text)
+        if field == "memory_limit_bytes":
+            values["memory_limit_follows"] = is_share(text)
     return replace(settings, **values)
+
+
+def is_share(memory: object) -> bool:
+    """Whether an amount of memory is a percentage, which is only an upper limit. A size is always offered."""
+    return str(memory).rstrip().endswith("%")
 
 
 def parse_value(field: str, given: object, base: Path = Path()) -> Any:

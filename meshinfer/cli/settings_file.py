@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.base.files import write_atomically
-from meshinfer.cli.settings import SECRETS, field_named, parse_value, shown_name
+from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, shown_name
 from meshinfer.config import Settings, default_home
 
 if TYPE_CHECKING:
@@ -27,7 +27,6 @@ VARIABLES = {"api_key": "MESHINFER_API_KEY", "models_dir": "MESHINFER_MODELS"}
 """The environment variables that hold a setting."""
 
 _HEADER = "# Settings of meshinfer. `meshinfer config` lists and changes them.\n"
-_MODELS_NOTE = "agent.models"
 _MAX_BYTES = 2**20
 _LOCK_SECONDS = 10.0
 
@@ -50,28 +49,11 @@ def settings_of(home: Path | None) -> Settings:
     return Settings(home=place, **{field: each.value for field, each in chosen_values(place).items()})
 
 
-def models_path_of(home: Path | None) -> Path:
-    """The directory of the home's models: that of its running agent, which may have `--models-dir`, else the setting."""
-    from meshinfer.transport.home_lock import pid_of
-
-    place = (home or default_home()).expanduser()
-    with suppress(OSError):
-        pid, _, path = os.fsdecode((place / _MODELS_NOTE).read_bytes()).partition("\n")
-        if pid == str(pid_of(place)):
-            return Path(path)
-    return settings_of(place).models_path
-
-
-def note_models_path(settings: Settings) -> None:
-    """Record for `models_path_of` where the agent in this process stores models."""
-    with suppress(OSError):  # an agent also runs on a full disk
-        write_atomically(settings.home / _MODELS_NOTE, os.fsencode(f"{os.getpid()}\n{settings.models_path}"))
-
-
 def chosen_values(home: Path) -> dict[str, Chosen]:
     """The settings that the file and the environment give, by field. Raises the same errors as `settings_of`."""
     path = home / FILE_NAME
     chosen: dict[str, Chosen] = {}
+    shares: dict[str, Chosen] = {}
     for name, given in _entries(path).items():
         try:
             field = field_named(name)
@@ -82,6 +64,9 @@ def chosen_values(home: Path) -> dict[str, Chosen]:
         if field in chosen:
             raise BadInput(f"{path}: {shown_name(field)} is set twice, under two names", do="delete one of the lines")
         chosen[field] = Chosen(value, "file")
+        if field == "memory_limit_bytes" and is_share(given):
+            shares["memory_limit_follows"] = Chosen(True, "file")
+    chosen = shares | chosen
     if SECRETS & chosen.keys():
         with suppress(OSError):  # an editor creates files that everybody can read
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):

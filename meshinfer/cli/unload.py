@@ -46,7 +46,7 @@ def unload(
     instances = get(url, api_key, "/instance")["instances"]
     loaded = [each["model_id"] for each in instances]
     # The whole name of a model that is not loaded must not select a loaded one of which it is a part.
-    stored = mesh_model_ids(url, api_key) if loaded else []
+    stored = mesh_model_ids(url, api_key) if loaded and model not in loaded else []
     model = (
         model
         if model in stored

@@ -36,13 +36,13 @@ from meshinfer.cli.options import (
     HomeOption,
     duration,
     host_name,
-    memory_size,
+    memory_text,
     model_id,
     peer_addresses,
     web_origin,
 )
 from meshinfer.cli.settings import with_values
-from meshinfer.cli.settings_file import note_models_path, settings_of, store
+from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.config import Settings
 
@@ -209,14 +209,14 @@ def up(
         ),
     ] = None,
     memory: Annotated[
-        int | None,
+        str | None,
         typer.Option(
             "--memory",
-            parser=memory_size,
+            parser=memory_text,
             metavar="SIZE",
-            show_default="the available memory minus a tenth",
+            show_default="the available memory minus a tenth, followed as it changes",
             rich_help_panel=_MACHINE,
-            help="Memory for all models together, such as 8GiB or 50%.",
+            help="Memory for all models together. A size such as 8GiB is always offered; a share such as 50% is an upper limit.",
         ),
     ] = None,
     context: Annotated[
@@ -343,7 +343,6 @@ def up(
         "discovery": False if no_discovery else None,
         "loopback": loopback or None,
         "trust_lan": trust_lan or None,
-        "memory_limit_bytes": memory,
         "context_tokens": context,
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
@@ -351,7 +350,7 @@ def up(
         "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *map(ModelId, pin or ())])),
     }
     given = {field: value for field, value in options.items() if value is not None}
-    settings = dataclasses.replace(stored, **given)
+    settings = with_values(dataclasses.replace(stored, **given), [] if memory is None else [f"memory={memory}"])
     try:
         settings = with_values(settings, [] if activations is None else [f"activations={activations}"])
     except BadInput as error:
@@ -396,7 +395,6 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
 
     def show(started: Started) -> None:
         steps.stop()
-        note_models_path(settings)
         news.own = started.node_id
         _show_started(started, settings, as_json=as_json)
 
@@ -503,7 +501,7 @@ def is_for_people(record: logging.LogRecord) -> bool:
 class _Formatter(logging.Formatter):
     """Adds the agent's home to commands in log messages."""
 
-    def __init__(self, layout: str, home: Path, time_layout: str | None = None, *, for_people: bool) -> None:
+    def __init__(self, layout: str, home: Path, time_layout: str | None = None, *, for_people: bool = False) -> None:
         super().__init__(layout, time_layout)
         self._home, self._for_people = home, for_people
 

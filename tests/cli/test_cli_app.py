@@ -21,7 +21,18 @@ COMMANDS = [
     "run", "ps", "list", "ls", "pull", "rm", "stop", "serve", "show", "restart", "config", "config set",
 ]  # fmt: skip
 # Packages that take between 0.2 s and several seconds to import.
-HEAVY = ["libp2p", "mlx", "mlx_lm", "transformers", "trio", "httpx", "huggingface_hub", "msgspec", "numpy", "prompt_toolkit"]
+HEAVY = [
+    "libp2p",
+    "mlx",
+    "mlx_lm",
+    "transformers",
+    "trio",
+    "httpx",
+    "huggingface_hub",
+    "msgspec",
+    "numpy",
+    "prompt_toolkit",
+]
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -52,9 +52,9 @@ def test_default_home_needs_no_option():
 @pytest.mark.parametrize(
     ("arguments", "advised"),
     [
-        (["unload", "tiny"], "meshinfer status"),
+        (["unload", "tiny"], "meshinfer ps"),
         (["chat", "tiny", "Hello"], "meshinfer status"),
-        (["status"], "meshinfer chat MODEL"),
+        (["status"], "meshinfer run MODEL"),
         (["models", "rm", "tiny"], "meshinfer models list"),
         (["invite"], "meshinfer join CODE"),
     ],

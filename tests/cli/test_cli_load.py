@@ -28,11 +28,14 @@ def says_instance(agent: ScriptedAgent, instance: dict[str, Any]) -> None:
 def load(agent: ScriptedAgent, running: dict[str, Any], *arguments: str) -> Any:
     """What is posted to place the model, or None if the running placement is enough."""
     instance = {"instance_id": "7f", "model_id": "tiny", "state": "ready", "placement": running, "seats": SEATS}
+    agent.asked.clear()
     says_instance(agent, instance)
     agent.says("/instance/previews", {"previews": [{"placement": {**SAVED, "activations": "int8"}}]})
     result = CliRunner().invoke(app, ["load", "tiny", *arguments, "--api", agent.url])
     assert result.exit_code == 0, result.output
-    return next((body for _, body in agent.asked if body), None)
+    (posted,) = (body for _, body in agent.asked if body)
+    assert posted.pop("remember") is True
+    return posted if posted.get("replace") else None
 
 
 @pytest.mark.parametrize(

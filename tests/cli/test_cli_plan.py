@@ -72,12 +72,12 @@ def test_best_plan_comes_first_and_all_others_are_shown(planner: ScriptedAgent):
     assert "anna alone needs 9.0 GiB and has 2.0 GiB" in result.stdout
 
 
-def test_the_chosen_plan_says_how_many_conversations_it_has_memory_for(planner: ScriptedAgent):
+def test_the_chosen_plan_names_its_kv_cache(planner: ScriptedAgent):
     placement = {"concurrency": 1, "context_tokens": 4096, "placement_id": "ab12"}
     alone = {**CHOICE, "placement": placement, "prediction": {**PREDICTION, "concurrency": 1}}
     planner.says("/instance/previews", {"previews": [alone]})
     shown = run(planner).stdout
-    assert "anna 0–3 → ben 4–5  1 × 4096 tokens  ab12" in shown
+    assert "anna 0–3 → ben 4–5  KV cache for 4,096 tokens  ab12" in shown
     assert "at once" not in shown
 
 

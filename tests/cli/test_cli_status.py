@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console, RenderableType
@@ -95,9 +96,7 @@ def test_superseded_placements_with_running_answers_are_shown():
     whole = instance("ready", seat("idA", 0, 6))
 
     outlived = [{"epoch": 3, "placement_id": "a"}]
-    assert "superseded placement (epoch 3): finishes its answers" in shown(
-        mesh(MESH, [{**whole, "outlived": outlived}])
-    )
+    assert "superseded placement: finishes its answers" in shown(mesh(MESH, [{**whole, "outlived": outlived}]))
     assert "superseded" not in shown(mesh(MESH, [whole]))
 
 
@@ -145,14 +144,23 @@ def test_only_unusual_channels_are_named():
     usual = instance("ready", seat("idA", 0, 6))
     ring = {**usual, "placement": {**usual["placement"], "channel": "mlx-ring"}}
 
-    assert "pipeline, 4 × 512 tokens" in shown(mesh(MESH, [usual]))
-    assert "pipeline over mlx-ring (not encrypted), 4 × 512 tokens" in shown(mesh(MESH, [ring]))
+    assert "pipeline, KV cache for 2,048 tokens" in shown(mesh(MESH, [usual]))
+    assert "pipeline over mlx-ring (not encrypted), KV cache for 2,048 tokens" in shown(mesh(MESH, [ring]))
 
 
-def test_seats_are_counted_per_node():
-    table = nodes_table(MESH["nodes"], [instance("ready", seat("idA", 0, 6)), instance("ready", seat("idA", 0, 6))])
+def test_models_are_counted_per_node_and_seats_on_request():
+    twice = [instance("ready", seat("idA", 0, 6))] * 2
 
-    assert list(table.columns[-1].cells) == ["2", "0"]
+    assert list(nodes_table(MESH["nodes"], twice).columns[-1].cells) == ["1", "0"]
+    assert list(nodes_table(MESH["nodes"], twice, verbose=True).columns[-1].cells) == ["2", "0"]
+
+
+@pytest.mark.parametrize("word", ["seat", "epoch", "instance"])
+def test_internal_terms_appear_only_with_verbose(word: str):
+    broken = {**instance("broken", seat("idA", 0, 6)), "error": "seat 1 is lost", "outlived": [{"epoch": 3}]}
+
+    assert word not in shown(mesh(MESH, [broken])).lower()
+    assert word in shown(mesh(MESH, [broken], verbose=True)).lower()
 
 
 def test_what_would_be_lost_with_a_node_is_told_once():

@@ -14,10 +14,9 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.model_choice import model_among
+from meshinfer.cli.models import store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
-from meshinfer.cli.settings_file import models_path_of
 from meshinfer.models.catalogue import not_in_mesh
-from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import AgentProcessError, end, launch
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home
 
@@ -76,7 +75,7 @@ def _running(api: str | None, home: Path | None, api_key: str) -> str | None:
 
 @contextmanager
 def _started(model: ModelId, home: Path, api_key: str, tell: Callable[[str], None]) -> Generator[Agent]:
-    held = [each.model_id for each in ModelStore(models_path_of(home)).held()]
+    held = [each.model_id for each in store_of(home).held()]
     if (meant := model_among(model, held)) not in held:
         raise not_in_mesh(ModelId(meant), held)
     tell("starting an agent …")
