@@ -87,6 +87,8 @@ def _nodes(here: str, nodes: Mapping[str, Any], links: Mapping[str, Any], tunnel
             )
             for node_id in others
         ]
+    if nodes.get(here, {}).get("warning", "").startswith(REFUSED):
+        return []  # that finding has the cause
     do = (
         "if others run in this network, compare `meshinfer invite` on both; networks that filter multicast, as many "
         "guest networks do, need `meshinfer up --peer HOST:PORT` once, with the address that the other one prints"
