@@ -18,10 +18,7 @@ EXAMPLE_MODEL = "llama-3.2-1b"
 AGENT_CONTEXT = 32768
 """Tokens. Coding agents begin with some 12,000 and add the files that they read."""
 
-_AGENT_HINT = (
-    "First load the model with enough context, or with all that it has if that is less: "
-    f"meshinfer load {{model}} --context {AGENT_CONTEXT}"
-)
+_AGENT_HINT = "Coding agents need a model with a context of 16,384 tokens or more."
 
 
 @dataclass(frozen=True, slots=True)
