@@ -71,6 +71,19 @@ def test_a_person_sees_the_loading_and_that_an_answer_goes_on_after_a_loss(
         expect(answer.get_by_text("A node left in the middle of this answer. It went on after")).to_be_visible()
 
 
+def test_a_pause_for_memory_blames_no_node(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node(api_heartbeat_seconds=0.05)
+    pace = node.run(trio.Event)
+    node.backend.script = Script(answer="one two", pace=pace, pause="loading")
+    with open_page(node) as page:
+        _ask(page, "hello")
+        answer = page.get_by_role("article").last
+        expect(answer.locator("strong")).to_have_text("The answer goes on in a moment.")
+        node.run(pace.set)
+        expect(answer.get_by_text("one two")).to_be_visible()
+        expect(answer).not_to_contain_text("left")
+
+
 def test_stopping_keeps_what_was_written_and_ends_the_request(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):

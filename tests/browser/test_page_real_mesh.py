@@ -11,15 +11,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.testing.agent_group import agent_group
 from meshinfer.testing.machines import OneMachine
 from meshinfer.testing.small_model import small_model_store
 
-QUESTION = "Give me five good uses for an old laptop, as a numbered list."
+QUESTION = "What are three benefits of walking every day?"
 LONG_MS = 120_000
+
+
+def _ask(page: Page, text: str) -> None:
+    page.get_by_label("Options").click()
+    page.get_by_label("Temperature").fill("0")
+    page.keyboard.press("Escape")
+    page.get_by_label("Message", exact=True).fill(text)
+    page.keyboard.press("Enter")
 
 
 @pytest.mark.slow
@@ -36,23 +44,24 @@ def test_an_answer_goes_on_in_the_page_when_a_node_is_killed(open_page: Callable
         with open_page(mesh.agents["ada"]) as page:
             panels, answer = page.get_by_role("navigation", name="Panels"), page.get_by_role("article").last
             expect(page.get_by_text("3 nodes")).to_be_visible()
-            page.get_by_label("Options").click()
-            page.get_by_label("Temperature").fill("0")
-            page.get_by_label("Message", exact=True).fill(QUESTION)
-            page.keyboard.press("Escape")
-            page.get_by_role("button", name="Send").click()
-            expect(answer.get_by_text("tokens/s")).to_be_visible(timeout=LONG_MS)
             laptops = answer.get_by_role("group", name="Computed by")
-            expect(laptops.locator(".tag")).to_contain_text(["ada", "bob", "carol"])
+            _ask(page, "Write a long story about a laptop.")
+            expect(laptops.locator(".tag")).to_contain_text(["ada", "bob", "carol"], timeout=LONG_MS)
             panels.get_by_role("link", name="Mesh").click()
             expect(page.get_by_role("list", name="Loaded models")).to_contain_text("tokens/s")
             page.screenshot(path=tmp_path / "mesh.png")
-            mesh.kill("carol")
-            expect(page.get_by_role("heading", name="carol lost")).to_be_visible()
             page.go_back()
+            page.get_by_role("button", name="Stop").click()
+            page.get_by_role("link", name="New chat").click()
+            expect(page.get_by_role("article")).to_have_count(0)
+            _ask(page, QUESTION)
+            laptops.wait_for(timeout=LONG_MS)
+            mesh.kill("carol")
             expect(answer.get_by_text("carol left in the middle of this answer.")).to_be_visible(timeout=LONG_MS)
             expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=LONG_MS)
             page.reload()
             expect(laptops).to_contain_text(re.compile(r"(ada|bob).*at first by .*carol"))
             expect(answer.locator(".markdown")).to_be_visible()
             page.screenshot(path=tmp_path / "chat.png")
+            panels.get_by_role("link", name="Mesh").click()
+            expect(page.get_by_role("heading", name="carol lost")).to_be_visible()

@@ -1,8 +1,7 @@
 // One answer of a model: the request, its stream, and what the page shows of it.
 
 import { ApiError, events, send } from "./api.js";
-import { lostNodes } from "./live.js";
-import { currentRoute, finalRoute, rerouted } from "./route.js";
+import { currentRoute, finalRoute, lostFrom, rerouted } from "./route.js";
 
 /** What the comments of a stream mean (serving/requests.py, `Waiting`). */
 export const PHASES = {
@@ -16,7 +15,7 @@ export const PHASES = {
 
 /**
  * Ask for an answer, and call `update` with each change of it:
- * `{content, reasoning, phase, done, pauses, stats, route, earlier, dropped}`. Returns the last one.
+ * `{content, reasoning, phase, done, isFailover, pauses, stats, route, earlier, dropped}`. Returns the last one.
  *
  * Raises ApiError; `update` has received everything that came before.
  */
@@ -43,8 +42,10 @@ export async function ask(body, signal, update) {
     if (comment !== undefined) {
       const [, phase, done] = comment.match(/^(\w+) (\d+)%$/) ?? [];
       if (!PHASES[phase]) continue;
-      if (first !== null) pausedAt ??= seconds(); // a node was lost: repairing, then loading
-      change({ phase: PHASES[phase], done: Number(done) / 100 });
+      if (first !== null) pausedAt ??= seconds();
+      // An answer also pauses while its KV cache grows, or while it waits for memory.
+      const isFailover = first !== null && (answer.isFailover || phase === "repairing" || lostFrom(answer).length > 0);
+      change({ phase: PHASES[phase], done: Number(done) / 100, isFailover });
       continue;
     }
     if (data === "[DONE]") {
@@ -68,13 +69,12 @@ export async function ask(body, signal, update) {
       content: answer.content + (content ?? ""),
       reasoning: answer.reasoning + (reasoning ?? ""),
       phase: "",
+      isFailover: false,
       ...rerouted(answer, currentRoute(body.model)),
     };
     if (reasoning) changes.thinking = last - first;
-    if (pausedAt !== null) {
-      changes.pauses = [...answer.pauses, { nodes: lostNodes(), seconds: last - pausedAt }];
-      pausedAt = null;
-    }
+    if (answer.isFailover) changes.pauses = [...answer.pauses, { nodes: lostFrom(answer), seconds: last - pausedAt }];
+    pausedAt = null;
     change({ ...changes, stats: { first, tokens, speed: last - first > 0.2 ? (tokens - 1) / (last - first) : null } });
   }
   if (!complete) throw new ApiError("The connection ended in the middle of the answer.", 0);

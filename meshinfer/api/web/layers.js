@@ -17,13 +17,24 @@ export function Pool({ placement: { context_tokens: context, concurrency } }) {
   return html`<div><dt>KV cache</dt><dd>${count(context * concurrency, "token")} <small>grows as needed</small></dd></div>`;
 }
 
+/** Seats, with those that follow each other on one node as one. A failover leaves such. */
+export function joinedSeats(seats) {
+  const joined = [];
+  for (const seat of seats) {
+    const last = joined.at(-1);
+    if (last?.node_id !== seat.node_id) joined.push({ ...seat });
+    else Object.assign(last, { end: seat.end, progress: Math.min(last.progress ?? 0, seat.progress ?? 0) });
+  }
+  return joined;
+}
+
 /** `seats`: {node_id, start, end} with a half-open range of layers. */
 export function Layers({ seats }) {
   useLive(); // names and colours
   // The nodes of a tensor group have the same layers, each a part of all of them.
-  const share = (seat) => (seats.some((other) => other !== seat && other.start === seat.start) ? "part of " : "");
+  const share = (seat) => (seats.some((other) => other.node_id !== seat.node_id && other.start === seat.start) ? "part of " : "");
   return html`<ol class="layers" aria-label="Layers by node">
-    ${seats.map((seat) => {
+    ${joinedSeats(seats).map((seat) => {
       const [name, layers] = [nodeName(seat.node_id), share(seat) + layerRanges([[seat.start, seat.end]])];
       return html`<li key=${`${seat.start} ${seat.node_id}`} class=${nodeColour(seat.node_id)} title=${`${name}: ${layers}`} style=${{ flexGrow: seat.end - seat.start }}>
         <b>${name}</b><span>${layers}</span>

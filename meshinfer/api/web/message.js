@@ -6,9 +6,9 @@ import { sizeOf } from "./files.js";
 import { bytes, count, listed, percent, seconds, shortModel, speed } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { lostNodes, nodeName, useLive } from "./live.js";
+import { nodeName, useLive } from "./live.js";
 import { Problem, retries } from "./problem.js";
-import { Route } from "./route.js";
+import { lostFrom, Route } from "./route.js";
 
 const LONG_CHARACTERS = 1200;
 const LONG_LINES = 16;
@@ -84,7 +84,7 @@ function Reasoning({ message, writing }) {
   </details>`;
 }
 
-/** What the node does before the first token, and while the answer pauses because a node was lost. */
+/** What the node does before the first token, and while the answer pauses. */
 function Waiting({ message }) {
   const { requests, instances } = useLive();
   // The stream itself is silent for its first seconds (docs/http-api.md).
@@ -98,7 +98,7 @@ function Waiting({ message }) {
   return html`<div class="waiting">
     <span class="dots" aria-hidden="true"><i /><i /><i /></span>
     <span>
-      ${message.content && html`<strong>${left(lostNodes())}. The answer goes on in a moment.</strong> `}
+      ${message.content && html`<strong>${message.isFailover && `${left(lostFrom(message))}. `}The answer goes on in a moment.</strong> `}
       ${phase}${where}${done > 0 ? `: ${percent(done)}` : " …"}
     </span>
     ${done > 0 && html`<progress value=${done} aria-label=${phase} />`}

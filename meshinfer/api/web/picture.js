@@ -3,7 +3,7 @@
 import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed } from "./format.js";
 import { html, useState, useSize } from "./html.js";
 import { Icon } from "./icons.js";
-import { Layers, STATES } from "./layers.js";
+import { joinedSeats, Layers, STATES } from "./layers.js";
 import { arrange, between } from "./layout.js";
 import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { activityOf, hopsOf } from "./traffic.js";
@@ -53,7 +53,7 @@ export function Picture() {
 
 /** `[instance, seat]` for the layers on one node, busy ones first. */
 function heldBy(id, instances) {
-  const held = instances.flatMap((one) => one.seats.filter((seat) => seat.node_id === id).map((seat) => [one, seat]));
+  const held = instances.flatMap((one) => joinedSeats(one.seats).filter((seat) => seat.node_id === id).map((seat) => [one, seat]));
   return held.length > MOST_MODELS ? held.sort(([one], [other]) => other.activity.answers - one.activity.answers) : held;
 }
 
@@ -122,7 +122,7 @@ function Wires({ live, instances, at, layout }) {
       ({ from, to, kind, instance, lane }) => html`<i key=${`${from} ${to} ${lane}`}
         class=${`hop ${kind} ${nodeColour(from)} ${instance.activity.answers ? "busy" : ""} ${instance.isDimmed ? "dimmed" : ""}`}
         title=${`${shortModel(instance.model_id)}: ${kind} from ${nodeName(from)} to ${nodeName(to)}`}
-        style=${{ ...along(between(at[from], at[to], layout.box, 9 + 14 * lane)), "--beat": `${beat(instance.activity)}s` }}><i /></i>`,
+        style=${{ ...along(between(at[from], at[to], layout.box, 9 + 14 * lane)), "--beat": `${beat(instance.activity)}s` }}><i><i /></i></i>`,
     )}
     ${links.filter(isLabelled).map(
       ({ a, b, rtt, gigabits, line }) => html`<small key=${`label ${a} ${b}`} class="link-label" title="Round trip and bandwidth"

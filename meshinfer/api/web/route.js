@@ -2,17 +2,19 @@
 
 import { layerSpan, listed } from "./format.js";
 import { html } from "./html.js";
-import { colourOfName, liveState, nodeName } from "./live.js";
+import { joinedSeats } from "./layers.js";
+import { colourOfName, liveState, lostNodes, nodeName } from "./live.js";
 
 /** `[{name, layers}]` of the model's pipeline as it is now. null if it is not ready, or if replicas leave that open. */
 export function currentRoute(model) {
   const [instance, replica] = Object.values(liveState().instances).filter((one) => one.model_id === model);
   if (instance?.state !== "ready" || replica) return null;
-  return instance.seats.map((seat) => ({ name: nodeName(seat.node_id), layers: layerSpan(seat) }));
+  return joinedSeats(instance.seats).map((seat) => ({ name: nodeName(seat.node_id), layers: layerSpan(seat) }));
 }
 
-/** The route whose `names` the node reports at the end of an answer. They are certain; the live state only adds the layers. */
-export function finalRoute(model, names) {
+/** The route whose names the node reports at the end of an answer. They are certain; the live state only adds the layers. */
+export function finalRoute(model, reported) {
+  const names = reported.filter((name, index) => name !== reported[index - 1]);
   const known = currentRoute(model);
   return JSON.stringify(known?.map(({ name }) => name)) === JSON.stringify(names) ? known : names.map((name) => ({ name }));
 }
@@ -22,6 +24,11 @@ export function rerouted(answer, route) {
   if (!route) return {};
   const before = new Set([...(answer.earlier ?? []), ...(answer.route ?? []).map(({ name }) => name)]);
   return { route, earlier: [...before].filter((name) => !route.some((stop) => stop.name === name)) };
+}
+
+/** The names of the laptops of this answer that were lost just now. */
+export function lostFrom({ route }) {
+  return lostNodes().filter((name) => route?.some((stop) => stop.name === name));
 }
 
 export function Route({ message: { route, earlier = [] } }) {

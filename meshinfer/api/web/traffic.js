@@ -1,7 +1,7 @@
 // What the mesh computes and sends right now, from the sections of the live state. Pure.
 
 /** The seats of each pipeline stage, in order. A stage has several if it is a tensor group. */
-export function stagesOf({ seats }) {
+function stagesOf({ seats }) {
   return [...new Set(seats.map((seat) => seat.start))].map((start) => seats.filter((seat) => seat.start === start));
 }
 
