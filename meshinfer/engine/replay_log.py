@@ -16,14 +16,14 @@ from meshinfer.engine.structure import ArraySpec, CarriedArray
 
 
 class ReplayLog:
-    """Outputs for positions `[0, length)`. `arrays` describes them and must pass `can_log`."""
+    """Outputs for positions `[start, length)`. `arrays` describes them and must pass `can_log`."""
 
-    def __init__(self, arrays: Sequence[CarriedArray]) -> None:
+    def __init__(self, arrays: Sequence[CarriedArray], start: int = 0) -> None:
         self._arrays = tuple(arrays)
         self._specs: list[ArraySpec] = []
         """Type and shape of one token in each array, without batch and length. Empty until the first outputs."""
         self._data = [bytearray() for _ in arrays]
-        self.length = 0
+        self.start = self.length = start
 
     @staticmethod
     def can_log(arrays: Sequence[CarriedArray]) -> bool:
@@ -37,11 +37,20 @@ class ReplayLog:
     def cut(self, length: int) -> None:
         """Truncate to `length` tokens."""
         self.length = min(self.length, length)
+        self.start = min(self.start, length)
         for data, spec in zip(self._data, self._specs, strict=False):
-            del data[self.length * byte_count(spec) :]
+            del data[(self.length - self.start) * byte_count(spec) :]
+
+    def keep_end(self, most_bytes: int) -> None:
+        """Drop the first outputs, so that at most `most_bytes` are left."""
+        token_bytes = sum(byte_count(spec) for spec in self._specs)
+        dropped = max(0, self.length - self.start - max(0, most_bytes) // max(1, token_bytes))
+        for index, spec in enumerate(self._specs):
+            self._data[index] = self._data[index][dropped * byte_count(spec) :]
+        self.start += dropped
 
     def copy(self) -> ReplayLog:
-        other = ReplayLog(self._arrays)
+        other = ReplayLog(self._arrays, self.start)
         other._specs, other._data, other.length = self._specs, [bytearray(data) for data in self._data], self.length
         return other
 
@@ -56,11 +65,11 @@ class ReplayLog:
 
     def read(self, start: int, end: int) -> list[mx.array]:
         """The outputs for tokens `[start, end)`, in the form of a step with one row."""
-        assert 0 <= start < end <= self.length
+        assert self.start <= start < end <= self.length
         arrays: list[mx.array] = []
         for carried, data, spec in zip(self._arrays, self._data, self._specs, strict=True):
             size = byte_count(spec)
-            piece = memoryview(data)[start * size : end * size]
+            piece = memoryview(data)[(start - self.start) * size : (end - self.start) * size]
             flat = from_bytes(ArraySpec(spec.dtype, (1, end - start, *spec.shape)), piece)
             arrays.append(mx.transpose(flat, _inverse(_order(carried))))
         mx.eval(arrays)

@@ -15,6 +15,7 @@ its longest. Kept caches and replay logs use the rest. When that is full, these 
 1. Logs of ended sessions, then their caches; the least recently used first. A cache that can be truncated loses only
    its end.
 2. Logs of other sessions, the longest first. If a neighbour is lost, this stage computes those sessions again.
+   If caches cannot be truncated, a log keeps its end: later stages need it to catch up with the steps that were in flight.
 3. Caches of interrupted sessions, which their origins are about to reopen: only if running sessions need their slots or
    their tokens.
 
@@ -71,7 +72,7 @@ class Trace:
     tokens: list[int] = field(default_factory=list[int])
     """The tokens in its caches."""
     log: ReplayLog | None = None
-    """Outputs for all of `tokens`. None on the last stage, or if the log was dropped."""
+    """Outputs for `tokens`, or for the last of them. None on the last stage, or if the log was dropped."""
     promised: bool = False
     """The first stage was told that the log can be replayed, and the session has not joined the batch since."""
     batch: int = 0
@@ -122,6 +123,8 @@ class SessionTable:
         """Size of one token's keys and values in this stage; 0 until a step has run."""
         self.fixed_bytes = 0
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
+        self.keeps_log_ends = False
+        """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
         self._running: dict[int, Trace] = {}
         """Sessions that a step has started and none has ended, by number."""
         self._kept: list[KeptCaches] = []
@@ -263,14 +266,21 @@ class SessionTable:
         ended = [kept for kept in self._kept if not kept.is_interrupted]
         others = [*(kept for kept in self._kept if kept.is_interrupted), *(one for one in running if not one.promised)]
         others.sort(key=lambda one: one.log.size_bytes if one.log else 0, reverse=True)
-        for logged, dropped in ((ended, ended), (others, ())):
-            for one in logged:
-                if excess > 0 and one.log:
-                    excess -= one.log.size_bytes
+        for kept in ended:
+            if excess > 0 and kept.log:
+                excess -= kept.log.size_bytes
+                kept.log = None
+        for kept in ended:
+            if excess > 0:
+                excess -= self._evict(kept, -(-excess // max(1, self.token_bytes)))
+        for one in others:
+            if excess > 0 and one.log:
+                size_bytes = one.log.size_bytes
+                if self.keeps_log_ends:  # at least a part, because the rest is copied
+                    one.log.keep_end(size_bytes - max(excess, size_bytes // _LEAST_EVICTED_PART))
+                else:
                     one.log = None
-            for kept in dropped:
-                if excess > 0:
-                    excess -= self._evict(kept, -(-excess // max(1, self.token_bytes)))
+                excess -= size_bytes - (one.log.size_bytes if one.log else 0)
 
     def _evict_interrupted(self, free_slots: int, free_tokens: int) -> None:
         interrupted = [kept for kept in self._kept if kept.is_interrupted]

@@ -76,6 +76,7 @@ class Stepper:
         """The latest step, if it is not in the traces yet: control, token ids, outputs, caches."""
         self.can_guess = all(type(cache) is KVCache for cache in seat.stage.make_cache())
         """Whether all caches of the model can drop tokens that were guessed wrong."""
+        self._sessions.keeps_log_ends = not self.can_guess
         self.draft: DraftModel | None = None
         """The draft model, on the first stage."""
         self.recomputed_tokens = 0
@@ -273,7 +274,8 @@ class Stepper:
         self.caches.adopt(control.cache, entry, number)
         self.sessions.evict_to_fit()  # before `promised` is set: a log that is promised must fit
         trace.promised = bool(trace.tokens) and trace.log is not None
-        return Kept(len(trace.tokens), entry.lowest, replays=trace.promised)
+        start = trace.log.start if trace.log else 0
+        return Kept(len(trace.tokens), entry.lowest, replays=trace.promised and not start, replays_from=start)
 
     def _usable_length(self, entry: Entry | None, shared: int) -> int:
         """How many of the first `shared` tokens the kept caches can provide: the same on all tensor ranks."""
@@ -326,7 +328,7 @@ class Stepper:
             )
         if part == "skip" or not self._leads:
             return ()
-        if trace.log is None or trace.log.length < position + count:
+        if trace.log is None or trace.log.start > position or trace.log.length < position + count:
             raise ProtocolError(f"session {number} replays {position + count} tokens", expected="as many as were kept")
         return tuple(trace.log.read(position, position + count))
 
@@ -391,8 +393,8 @@ class Stepper:
                 trace.promised = False  # the session has joined a micro-batch, so its log will not be replayed
             if not control.samples and (control.parts or trace.computed_before):
                 self.recomputed_tokens += count
-            if position == 0 and self._can_log:
-                trace.log = ReplayLog(self._produced)
+            if self._can_log and (position == 0 or (trace.log is None and self._sessions.keeps_log_ends)):
+                trace.log = ReplayLog(self._produced, position)
             trace.tokens += ids[row][:count]
             if trace.log is not None:
                 taken = taken or StepOutputs(self._produced, outputs, tokens.shape[1])

@@ -247,7 +247,7 @@ class FirstStage:
         elif number in prompts:
             self._send(self._batches.prefill(number, min(free, self._chunk_tokens(prompts[number]))))
         else:
-            self._send(self._batches.decode(turn, free))
+            self._send(self._batches.decode(turn, min(free, max_step_tokens(self._load))))
         return True
 
     def _next_turn(self, prompts: Iterable[int]) -> Turn | None:

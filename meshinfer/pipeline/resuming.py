@@ -89,7 +89,7 @@ def _starts(before: Sequence[Kept], last: int) -> list[int]:
     starts = [last]
     for stage in reversed(before):
         wanted = starts[0]  # first position for which the next stage needs this stage's outputs
-        if wanted >= stage.position or stage.replays:
+        if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
             starts.insert(0, stage.position)
         else:
             starts.insert(0, wanted if wanted >= stage.lowest else 0)

@@ -94,6 +94,8 @@ class Kept:
     window that has wrapped."""
     replays: bool = False
     """Whether the stage still has its outputs for all these tokens and can send them again."""
+    replays_from: Position = 0
+    """If not 0, it has only its outputs from this position on."""
 
 
 Part = Literal["compute", "replay", "skip"]

@@ -54,8 +54,9 @@ def most_held(log: Sequence[StepControl]) -> int:
     return most
 
 
-def computed_tokens(log: Sequence[StepControl]) -> int:
-    return sum(count for control in log if not control.recalls for _, _, count in control.rows)
+def first_computed(log: Sequence[StepControl]) -> int:
+    """The position at which the first step with layers to run begins."""
+    return next(control.rows[0][1] for control in log if control.rows and not control.recalls)
 
 
 @pytest.mark.parametrize("name", KINDS_OF_CACHE)
@@ -106,7 +107,7 @@ def test_a_session_that_filled_the_pool_continues_in_a_larger_one(name: str, con
     pipeline.log.clear()
     (rest,) = pipeline.run([replace(wanted(1, [*first, *begun], 3, GREEDY), emitted=6, resumed=True)])
     assert [begun + rest] == FragilePipeline(name).run([wanted(1, first, 9, GREEDY)])
-    assert next(control.rows[0][1] for control in pipeline.log if control.rows and not control.recalls) == 63
+    assert first_computed(pipeline.log) == 63
 
 
 def test_a_smaller_pool_truncates_the_prefix_cache():
@@ -166,8 +167,17 @@ def test_a_retry_continues_a_cancelled_resume(name: str):
     pipeline.head.turn()
     pipeline.log.clear()
     answers = pipeline.run([replace(record, resumed=False)])
-    assert computed_tokens(pipeline.log) == 40 + 2
+    assert first_computed(pipeline.log) == 40
     assert answers == FragilePipeline(name).run([wanted(1, prompt(80), 3, GREEDY)])
+
+
+@pytest.mark.parametrize("name", KINDS_OF_CACHE)
+def test_a_prompt_that_nearly_fills_the_pool_continues_in_the_next_epoch(name: str):
+    """The first stage is a chunk ahead of the others, and the pool has no room for all of its outputs."""
+    pipeline, record = FragilePipeline(name, [Loss(19, victim=-1, reach=1)]), wanted(1, prompt(120), 3, GREEDY)
+    resize(pipeline, 72, concurrency=2)
+    assert pipeline.run([record]) == FragilePipeline(name).run([record])
+    assert first_computed(pipeline.log[19:]) == pipeline.log[18].rows[0][1] > 100
 
 
 # --- padding --------------------------------------------------------------------------------------

@@ -74,8 +74,8 @@ def start_pipeline() -> Iterator[StartPipeline]:
     """Starts pipelines whose processes end with the test, also one that fails."""
     with contextlib.ExitStack() as ends:
 
-        def start(model: Path, cuts: Sequence[int] = ()) -> PipelineUnderTest:
-            pipeline = PipelineUnderTest(model, cuts)
+        def start(model: Path, cuts: Sequence[int] = (), context: int = 512, ranks: int = 1) -> PipelineUnderTest:
+            pipeline = PipelineUnderTest(model, cuts, context=context, ranks=ranks)
             ends.callback(pipeline.close)
             return pipeline
 
@@ -344,6 +344,17 @@ def test_new_epoch_with_a_larger_pool_keeps_the_prefix_cache(start_pipeline: Sta
     tokens = origin.tokens(origin.open(session(longer, 4, epoch=pipeline.epoch)))
     assert [token.token_id for token in tokens] == plain_greedy(model, longer, 4)
     assert tokens[0].cached_tokens == 63
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cuts", "ranks"), [((), 1), ((2, 4), 1), ((), 2)], ids=["whole", "pipeline", "tensor"])
+def test_sessions_that_outgrow_the_pool_are_answered_in_full(
+    start_pipeline: StartPipeline, model: Path, cuts: Sequence[int], ranks: int
+):
+    origin = start_pipeline(model, cuts, context=48, ranks=ranks).origin()
+    prompts = [list(range(first, first + length)) for first, length in ((1, 60), (5, 40), (9, 3), (20, 35), (7, 70))]
+    records = [origin.open(session(prompt, 80)) for prompt in prompts]
+    assert [origin.ids(record) for record in records] == [plain_greedy(model, prompt, 80) for prompt in prompts]
 
 
 def test_runner_stops_on_request(model: Path, runner: RunnerUnderTest):
