@@ -299,7 +299,7 @@ def memory_scenarios() -> tuple[Scenario, ...]:
     parts: tuple[Part, ...] = ("first", "last", "planner")
     faults = [Fault("kill", part, moment) for part in parts for moment in moments]
     faults += [Fault("stop", part, moment, 10.0) for part in parts for moment in moments]
-    faults += [Fault("kill runner", "middle", "prefill"), Fault("leave", "first"), Fault("leave", "middle", "placing")]
+    faults += [Fault("kill runner", "holder"), Fault("leave", "first"), Fault("leave", "middle", "placing")]
     faults += [Fault("cut off", "middle", "placing", 10.0), Fault("kill", "origin", "placing")]
     found: list[Scenario] = []
     for fault in faults:

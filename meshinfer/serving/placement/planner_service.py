@@ -263,6 +263,12 @@ class PlannerService:
         epoch = instance.epoch + 1
         return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
 
+    async def release(self, superseded: Instance) -> None:
+        """Free the seats of an epoch that a newer one has replaced. Its answers then continue in the newer one."""
+        placement = superseded.placement
+        ref = SeatRef(superseded.instance_id, superseded.epoch, placement.placement_id, "a newer epoch took its place")
+        await self._calls.tell_all(placement.node_ids, RELEASE, ref)
+
     async def delete(
         self, instance: Instance, *, is_automatic: bool = False
     ) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
