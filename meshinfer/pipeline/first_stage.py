@@ -11,7 +11,7 @@ session preempts one that has produced no token yet, which then waits again. For
 sessions also leave places free for interrupted ones (`engine.session_caches.HOLD_SECONDS`).
 The queue is in `pipeline.waiting_sessions`.
 
-**One KV pool.** A session also waits until it fits into the pool (`pipeline.kv_pool`). Before a step that would overfill
+**One KV pool.** A session also waits until it fits into the pool (`planning.kv_pool`). Before a step that would overfill
 the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
 and it is resumed with the tokens that it has, as after a repair. Its origin only sees a pause.
 
@@ -48,10 +48,10 @@ from meshinfer.pipeline.completing import MOST_SEQUENCES, Completion, NoOrigin
 from meshinfer.pipeline.drafting import Drafting
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
-from meshinfer.pipeline.kv_pool import KvPool, PoolClaim
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.resuming import ResumedSession, plan_resuming
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
+from meshinfer.planning.kv_pool import KvPool, PoolClaim
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Frame, FrameKind
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, RunnerRecord, Sampling, SessionFailed

@@ -1,7 +1,7 @@
 """The queue of the first stage: sessions that wait for a place, and which of them is next.
 
 Sessions that have begun come first: their clients have read part of the answer. Then come other resumed sessions, then
-new ones. Among equals, the client with the fewest running sessions goes first. `pipeline.kv_pool` says when one may pass another
+new ones. Among equals, the client with the fewest running sessions goes first. `planning.kv_pool` says when one may pass another
 that does not fit into the KV pool.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import NoOrigin
-from meshinfer.pipeline.kv_pool import Age, PoolClaim
+from meshinfer.planning.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
 

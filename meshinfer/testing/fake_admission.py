@@ -1,6 +1,6 @@
 """Admission of sessions at the first stage of the exact engine: a limit for running sessions, a queue, and the KV pool.
 
-The pool has the rules of real runners (`pipeline.kv_pool`).
+The pool has the rules of real runners (`planning.kv_pool`).
 
 Not modelled: capacity that is reserved or given up for answers that have begun, and padding.
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from meshinfer.pipeline.kv_pool import KvPool, PoolClaim
+from meshinfer.planning.kv_pool import KvPool, PoolClaim
 
 MAX_WAITING, MAX_RETURNING = 64, 256
 """Limits of the queue for new sessions and for reopened ones, as in real runners."""

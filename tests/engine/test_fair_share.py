@@ -62,10 +62,11 @@ def test_a_stream_of_new_sessions_starves_nobody():
     shares = FairShare()
     shares.add(1)
     shares.charge([1], 1.0)
-    for new in range(2, 100):
+    chosen: list[int] = []
+    for new in range(2, 30):
         shares.add(new)
-        if shares.choose([new, 1], [], []) == (1,):
-            break
-        shares.charge([new], 0.1)
+        chosen += shares.choose([new, 1], [], []) or ()
+        shares.charge(chosen[-1:], 0.1)
         shares.remove(new)
-    assert 2 < new < 30
+    assert chosen[0] == 2, "a new session goes first"
+    assert 1 in chosen
