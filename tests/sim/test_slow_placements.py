@@ -24,6 +24,7 @@ from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
+from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
@@ -97,7 +98,10 @@ async def test_a_throttled_node_loses_its_layers_during_an_answer(count: int, mo
         before = await answer(cluster, 5)
         slow = before.placement.node_ids[0]
         cluster.fabric.slowdowns[slow] = 30
+        steps: list[Step] = []
+        cluster.fabric.witness = steps.append
         after = await answer(cluster, 120)
+        assert slow not in {step.node_id for step in steps[-20:]}, "the running answer moves, too"
         assert slow not in after.placement.node_ids
         assert (after.instance_id, after.epoch) == (before.instance_id, before.epoch + 1)
 

@@ -138,6 +138,19 @@ class SlowPlacements:
             placed = await self._planner.move(instance, faster.plans)
             where = ", ".join(map(self._this_node.called, placed.placement.node_ids))
             log.info("%s moves to %s: that is %.1f times as fast", instance.placement.model_id, where, faster.gain)
+            await self._end_old_epoch(instance, placed.epoch)
+
+    async def _end_old_epoch(self, old: Instance, epoch: int) -> None:
+        """Once `epoch` is ready, free `old`. Its running answers would otherwise stay on the slow nodes until they end."""
+        watch = self._this_node.mesh.changes()
+        while True:
+            new = next((each for each in self._this_node.instances() if each.instance_id == old.instance_id), None)
+            if new is None or new.epoch < epoch or new.state == "broken":
+                return
+            if new.state == "ready":
+                await self._planner.release(old)
+                return
+            await watch.changed()
 
     async def _faster(self, instance: Instance) -> _Faster | None:
         node, placement = self._this_node, instance.placement
