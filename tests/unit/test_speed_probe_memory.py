@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 
-from meshinfer.serving.machine.available_memory import available_bytes, group_headroom_bytes
+from meshinfer.serving.machine.available_memory import available_bytes, group_headroom_bytes, reclaimable_on_macos
 
 GIB = 2**30
 
@@ -76,3 +77,12 @@ def test_reading_a_model_twice_takes_no_headroom(tmp_path: Path) -> None:
     group(tmp_path / "mounts", str(8 * GIB), 6 * GIB)
     (tmp_path / "mounts" / "memory.stat").write_text(f"inactive_file {GIB}\nactive_file {4 * GIB}\nfile_mapped {GIB}\n")
     assert headroom(tmp_path, "0::/\n") == 6 * GIB
+
+
+def test_a_macs_whole_file_cache_is_available() -> None:
+    """The layout is that of `vm_statistics64`: free, active, inactive and wired pages first."""
+    free, purgeable, speculative, file_backed = 100, 20, 30, 4000
+    packed = struct.pack(
+        "=4I9Q2I4Q4IQ", free, 5000, 3000, 900, *[7] * 9, purgeable, speculative, *[7] * 4, 50, 0, file_backed, 4000, 7
+    )
+    assert reclaimable_on_macos(struct.unpack("=38I", packed), 16384) == 4090 * 16384

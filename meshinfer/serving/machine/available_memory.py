@@ -7,7 +7,12 @@ until they stand still (systemd's MemoryHigh), so the limit must be known before
 
 from __future__ import annotations
 
+import ctypes
+import mmap
+import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import psutil
@@ -16,13 +21,38 @@ from meshinfer.base.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
 
 _UNLIMITED = 2**60
 """Version 1 reports "no limit" as a number near 2**63."""
+_HOST_VM_INFO64, _HOST_VM_INFO64_COUNT = 4, 38
+_FREE, _PURGEABLE, _SPECULATIVE, _FILE_BACKED = 0, 22, 23, 34
+"""Positions of page counts among the 32-bit words of `vm_statistics64` (mach/vm_statistics.h)."""
 
 
 def available_bytes() -> int:
     """Memory that can be allocated without swapping or being killed, as far as the system knows."""
     headroom = group_headroom_bytes()
     available = psutil.virtual_memory().available
+    if sys.platform == "darwin":
+        available = max(available, reclaimable_on_macos(_mach_statistics(), mmap.PAGESIZE))
     return available if headroom is None else min(available, headroom)
+
+
+def reclaimable_on_macos(statistics: Sequence[int], page_bytes: int) -> int:
+    """Free, purgeable and file-backed memory. psutil counts the active half of the file cache as taken."""
+    free = statistics[_FREE] - statistics[_SPECULATIVE]  # speculative pages count as free and as file-backed
+    return (free + statistics[_PURGEABLE] + statistics[_FILE_BACKED]) * page_bytes
+
+
+def _mach_statistics() -> list[int]:
+    """The words of `vm_statistics64`; zeros if the call fails."""
+    words, count = (ctypes.c_uint32 * _HOST_VM_INFO64_COUNT)(), ctypes.c_uint32(_HOST_VM_INFO64_COUNT)
+    system, host = _mach_host()
+    system.host_statistics64(host, _HOST_VM_INFO64, words, ctypes.byref(count))
+    return list(words)
+
+
+@cache
+def _mach_host() -> tuple[ctypes.CDLL, int]:
+    system = ctypes.CDLL(None)
+    return system, system.mach_host_self()
 
 
 def total_bytes() -> int:
@@ -49,13 +79,13 @@ def _limited_groups(own_groups: Path = OWN_GROUPS, mounts: Path = MOUNTS) -> lis
             names = (("memory.max", "memory.high"), "memory.current", ("inactive_file", "active_file", "file_mapped"))
             found += [group for level in levels(mounts, path) if (group := _read(level, *names))]
         elif "memory" in controllers:
-            cache = ("total_inactive_file", "total_active_file", "total_mapped_file")
-            names = (("memory.limit_in_bytes",), "memory.usage_in_bytes", cache)
+            pages = ("total_inactive_file", "total_active_file", "total_mapped_file")
+            names = (("memory.limit_in_bytes",), "memory.usage_in_bytes", pages)
             found += [group for level in levels(mounts / "memory", path) if (group := _read(level, *names))]
     return found
 
 
-def _read(group: Path, limits: tuple[str, ...], usage: str, cache: tuple[str, str, str]) -> _ControlGroup | None:
+def _read(group: Path, limits: tuple[str, ...], usage: str, pages: tuple[str, str, str]) -> _ControlGroup | None:
     allowed = min((limit for name in limits if (limit := _number(group / name)) is not None), default=_UNLIMITED)
     if allowed >= _UNLIMITED:
         return None
@@ -64,7 +94,7 @@ def _read(group: Path, limits: tuple[str, ...], usage: str, cache: tuple[str, st
         stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
         # The kernel frees the page cache before it refuses memory or kills. Files that were read twice, such as a model's,
         # are active. Mapped ones are code that runs.
-        inactive, active, mapped = (int(stat.get(name, 0)) for name in cache)
+        inactive, active, mapped = (int(stat.get(name, 0)) for name in pages)
         return _ControlGroup(allowed, used - inactive - max(0, active - mapped))
     except (OSError, ValueError):
         return None  # this container does not see the group

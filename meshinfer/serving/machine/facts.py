@@ -110,6 +110,8 @@ async def engine_facts(home: Path) -> EngineFacts:
     facts = await trio.to_thread.run_sync(_read_cached, cache_file, key)
     if facts is None:
         facts = await _ask_engine()
+        if facts.device_memory_bytes is not None and sys.platform != "darwin":
+            return facts  # CUDA reports the memory that is free at this moment
         text = json.dumps({"key": key, "facts": asdict(facts)})
         try:
             await trio.to_thread.run_sync(write_atomically, cache_file, text.encode())
@@ -121,6 +123,9 @@ async def engine_facts(home: Path) -> EngineFacts:
 def _key() -> str:
     """Identifies the versions and the machine for which the engine's answer holds."""
     versions = [importlib.metadata.version(name) for name in ("meshinfer", "mlx", "mlx-lm")]
+    # The device's backend is a package of its own, such as mlx-cuda-13.
+    packages = Path(str(importlib.metadata.distribution("mlx").locate_file("")))
+    versions += sorted(path.name for path in packages.glob("mlx_*.dist-info"))
     settings = [os.environ.get(name, "") for name in ENGINE_VARIABLES]
     compiler = shutil.which("g++") or ""
     # Updates of a clone keep the version, and may mend kernels that did not compile.
