@@ -184,7 +184,9 @@ def pull_model(
     If the agent runs and another node has the model, its files come from there. Those that Ollama, LM Studio or the hub's
     cache hold are not downloaded again. A stored model is replaced if its source has changed.
     """
-    place = home_or_default(home)
+    from meshinfer.cli.providing import model_to_pull
+
+    place, what = home_or_default(home), model_to_pull(what, home, api_key)
     if spread:
         _spread(what, as_id, wheel, base, place, api_key, as_json=as_json)
         return
@@ -335,7 +337,6 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
         return  # the agent has ended, or wants a key; the model is stored all the same
 
 
-@app.command("rm")
 def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     """Delete a model from this node, including an incomplete download."""
     from meshinfer.api.model_names import mesh_name

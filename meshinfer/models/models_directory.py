@@ -2,7 +2,7 @@
 
 A disk that is not connected often leaves an empty directory, its mount point. Files written there would fill the
 system's disk, and be hidden when the disk returns. So the home notes the directory once it has been in use
-(`HOME/models-directory`), and from then on an empty or absent directory means that its disk is missing.
+(`HOME/models-directory`), and from then on a directory without a store means that its disk is missing.
 """
 
 from __future__ import annotations
@@ -14,6 +14,9 @@ from pathlib import Path
 
 from meshinfer.base.errors import Refused
 from meshinfer.base.files import write_atomically
+from meshinfer.models.filenames import MANIFEST
+
+# ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not answer
 
 log = logging.getLogger(__name__)
 
@@ -31,11 +34,13 @@ class ModelsDirectory:
 
     def is_missing(self) -> bool:
         """Whether the directory's disk is not connected, or does not answer."""
-        if self._home is None or (self._root.parent == self._home and not os.path.islink(self._root)):  # noqa: PTH114 - never raises
+        if self._home is None or (self._root.parent == self._home and not os.path.islink(self._root)):
             return False
         try:
             with os.scandir(self._root) as entries:
-                is_used = any(entry.name != ".DS_Store" for entry in entries)
+                is_used = any(
+                    each.name in (".locks", ".parts") or os.path.exists(Path(each, MANIFEST)) for each in entries
+                )
         except FileNotFoundError:
             return self._is_noted() or not self._can_be_created()
         except OSError:

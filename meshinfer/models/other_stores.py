@@ -14,10 +14,10 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import parse_model_name
-from meshinfer.models.filenames import CONFIG, gguf_type
+from meshinfer.models.filenames import CONFIG, gguf_type, is_weights, missing_shards
 from meshinfer.models.gguf_parts import gguf_models_in, gguf_parts, name_of_whole
 from meshinfer.models.json_file import read_json
-from meshinfer.models.ollama_names import id_part, ollama_id
+from meshinfer.models.ollama_names import LATEST, id_part, ollama_id
 from meshinfer.models.ollama_store import ollama_models
 from meshinfer.models.runnable import check_config, check_names, named_files
 from meshinfer.models.store import ModelStore
@@ -43,7 +43,7 @@ class FoundModel:
     @property
     def is_hub_snapshot(self) -> bool:
         """Whether it is a whole repository of the hub, which may have a newer revision."""
-        return self.program == HUB_CACHE and self.path.is_dir()
+        return self.program == HUB_CACHE and "/" in self.model_id and self.path.is_dir()
 
 
 def found_models() -> tuple[FoundModel, ...]:
@@ -63,7 +63,7 @@ def not_stored(store: ModelStore) -> tuple[FoundModel, ...]:
 
 def find_model(name: str) -> FoundModel | None:
     """The model that another program holds under this name, or that gets this id here. Blocks."""
-    wanted = [name.strip(), ollama_id(name) or ""]
+    wanted = [name.strip(), f"{name.strip()}{LATEST}", (":" in name and ollama_id(name)) or ""]
     with suppress(BadInput):
         wanted.append(parse_model_name(name))
     models = found_models()
@@ -112,7 +112,7 @@ def _of_lm_studio() -> Iterator[FoundModel]:
 def _of_hub_cache() -> Iterator[FoundModel]:
     for directory in _directories(hub_cache()):
         kind, _, repository = directory.name.partition("--")
-        owner, _, name = repository.partition("--")
+        owner, _, name = repository.rpartition("--")  # the oldest repositories have no owner
         if kind == "models" and name and (snapshot := newest_snapshot(directory)):
             yield from _in_repository(owner, name, snapshot, HUB_CACHE)
 
@@ -127,19 +127,21 @@ def _in_repository(owner: str, name: str, directory: Path, program: str) -> list
             check_names(names, name)
             check_config(read_json(directory / CONFIG), name, names=names, trusts_code=True)
             size_bytes = sum(path.stat().st_size for path in named_files(directory))
-            return [FoundModel(f"{owner}/{name}", model_id, program, directory, size_bytes)]
+            is_whole = not missing_shards([each for each in names if is_weights(each)]) or "model.safetensors" in names
+            problem = "" if is_whole else "its download is incomplete"
+            return [FoundModel(model_id, model_id, program, directory, size_bytes, problem)]
         files = [file for place in (directory, *_directories(directory)) for file in gguf_models_in(place)]
         for file in files:
             with suppress(MeshinferError):  # parts are missing
                 size_bytes = sum(part.stat().st_size for part in gguf_parts(file))
                 own_id = model_id if len(files) == 1 else _id_of(owner, name_of_whole(file))
-                called = f"{owner}/{name}:{kind}" if (kind := gguf_type(file.name)) else own_id
+                called = f"{model_id}:{kind}" if (kind := gguf_type(file.name)) else own_id
                 found.append(FoundModel(called, own_id, program, file, size_bytes))
     return found
 
 
 def _id_of(owner: str, name: str) -> ModelId:
-    return parse_model_id(f"{id_part(owner)}/{id_part(name)}")
+    return parse_model_id(f"{id_part(owner)}/{id_part(name)}".removeprefix("/"))
 
 
 def _directories(root: Path) -> list[Path]:

@@ -68,7 +68,7 @@ def pull(
         trust_code: whether code that comes with the model may run on this node. Only its operator may decide that, so
             callers never take this from a request.
         base: for an adapter, its base model, instead of the one that its config names.
-        look_again: if False, a version that is stored or in the hub's cache is taken without asking for a newer one.
+        look_again: if False, the hub is not asked for a newer version than one that is stored or in its cache.
         tell: called with each sentence that the user should read.
 
     Raises:
@@ -80,7 +80,7 @@ def pull(
     """
     watch = ProgressObserver(progress, should_stop)
     model_id, origin = choice.locate(what, store, as_id, local=local)
-    if not look_again and (held := store.info(model_id)):
+    if not look_again and not is_path(origin) and (held := store.info(model_id)):
         return held
     return _Pull(store, watch, describe, trust_code, look_again, tell).run(model_id, origin, wheel, base)
 
@@ -128,7 +128,7 @@ class _Pull:
             try:
                 state = source.look(self.watch, held) if isinstance(source, ChangingSource) else ""
             except (MeshinferError, PermissionError) as error:
-                is_unreachable = isinstance(error, PeerLost | UnknownModel | PermissionError) or "/" not in origin[:1]
+                is_unreachable = isinstance(error, PeerLost | UnknownModel | PermissionError) or not is_path(origin)
                 if held and is_unreachable and not isinstance(error, Stopped):
                     why = error.what if isinstance(error, MeshinferError) else f"{error.filename} cannot be read"
                     return self._keep(held, why, is_intact=is_intact)
@@ -233,15 +233,9 @@ def _require_same(origin: str, held: Manifest) -> None:
     known, model_id = held.origin, held.info.card.model_id
     if origin == known or (origin == SMOLLM2_ID and not known):
         return
-    if not (origin.startswith("/") and known.startswith("/") and _place(origin) == _place(known)):
+    if not choice.is_same_place(origin, known):
         raise BadInput(
             f"{model_id} is here already, from {known or held.source}",
             expected="another id for another model",
             do=f"pull it `--as owner/name`, or `meshinfer models rm {model_id}` first",
         )
-
-
-def _place(origin: str) -> Path:
-    """A path without links. All revisions of a repository in the hub's cache are one place."""
-    path = Path(origin).resolve()
-    return path.parent if path.parent.name == "snapshots" else path

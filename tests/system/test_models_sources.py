@@ -170,6 +170,20 @@ def test_a_model_of_ollama_is_taken_and_outlives_ollama_rm(user: Path, store: Mo
     assert weights_of(store, POCKET) == b"\2"
 
 
+def test_an_alias_does_not_mean_a_model_of_ollama(user: Path) -> None:
+    in_ollama(user, "qwen3/8b")
+    assert find_model("qwen3:8b") is not None
+    assert find_model("qwen3-8b") is None
+
+
+def test_a_gguf_file_in_the_hubs_cache_is_followed_to_its_next_revision(store: ModelStore) -> None:
+    in_hub_cache("owner/gguf", {"tiny-Q8_0.gguf": GGUF + b"\3"})
+    get(store, "owner/gguf:Q8_0")
+    in_hub_cache("owner/gguf", {"tiny-Q8_0.gguf": GGUF + b"\4"}, "b" * 40)
+    get(store, "owner/gguf")
+    assert weights_of(store, ModelId("owner/gguf")) == b"\4"
+
+
 def test_a_modelfile_is_applied_or_named(user: Path, store: ModelStore) -> None:
     prompt = 'Be "brief" {{ é }} \\n\n%}'
     in_ollama(user, system=prompt.encode(), params=b'{"temperature": 0.1, "stop": ["x"]}', projector=b"p")
@@ -359,14 +373,15 @@ def test_a_missing_disk_gets_no_files_and_its_models_return(
     whole = store.with_index(MINE)
     disk.rename(tmp_path / "unplugged")
     if leaves_mount_point:
-        disk.mkdir()
+        write(disk, {"NOT_MOUNTED": b""})
 
     assert (store.held(), store.held(), parts.free_bytes(())) == ((), (), 0)
     assert caplog.text.count("is missing") == 1
     for write_to_it in (lambda: get(store, source, MINE), lambda: parts.begin(whole.info, whole.index)):
         with pytest.raises(Refused, match="Connect its disk"):
             write_to_it()
-    assert list(disk.glob("*")) == []
+    assert [path.name for path in disk.glob("*")] == ["NOT_MOUNTED"] * leaves_mount_point
+    shutil.rmtree(disk, ignore_errors=True)
     (tmp_path / "unplugged").rename(disk)
     assert [model.model_id for model in store.held()] == [MINE]
 
@@ -379,14 +394,14 @@ def test_a_disk_without_links_and_locks_can_be_used(
     def no_link(*_: object) -> None:
         raise OSError(errno.EPERM, "no links")
 
-    def first_fails(descriptor: int, operation: int) -> None:
+    def flock_elsewhere(descriptor: int, operation: int) -> None:
         if any(os.path.samestat(os.fstat(descriptor), path.stat()) for path in store.root.glob(".locks/*")):
             refused.append(descriptor)
             raise OSError(errno.ENOLCK, "no locks")
         flock(descriptor, operation)
 
     monkeypatch.setattr(os, "link", no_link)
-    monkeypatch.setattr(fcntl, "flock", first_fails)
+    monkeypatch.setattr(fcntl, "flock", flock_elsewhere)
     get(store, source, MINE)
     (source / "chat_template.jinja").write_text("fixed")
     get(store, MINE)

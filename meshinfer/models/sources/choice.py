@@ -6,6 +6,7 @@ pulled from; a model in another program's store; a known alias; a repository of 
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,6 +29,8 @@ from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
 from meshinfer.models.tensors import is_safetensors
+
+_REVISION = re.compile(r"/snapshots/[0-9a-f]{40}")
 
 
 def is_path(what: str) -> bool:
@@ -53,8 +56,10 @@ def locate(what: str, store: ModelStore, as_id: str | None, *, local: bool) -> t
         path = _model_at(path.resolve() if ".." in path.parts else path, by_name=chosen_id is None)
         return chosen_id or _id_at(path), str(path)
     held = _held(what, store)
-    if held is None and (found := find_model(what)):
-        return chosen_id or found.model_id, found.model_id if found.is_hub_snapshot else str(found.path)
+    # In the hub's cache, a file has another path in each revision.
+    if (found := find_model(what)) and (held is None or is_same_place(held.origin, str(found.path))):
+        is_repository = found.is_hub_snapshot and held is None
+        return chosen_id or found.model_id, found.model_id if is_repository else str(found.path)
     try:
         model_id = held.info.card.model_id if held else resolve(what, store)
     except UnknownModel as error:
@@ -107,6 +112,13 @@ def source_at(
     from meshinfer.models.sources.hub import HubSource  # noqa: PLC0415 - its library takes 0.6 s to import
 
     return HubSource(model_id, origin, find_base, prefers_cache)
+
+
+def is_same_place(one: str, other: str) -> bool:
+    """Whether two origins are paths of the same model: through links, or in two revisions in the hub's cache."""
+    if not (one.startswith("/") and other.startswith("/")):
+        return False
+    return Path(one).resolve() == Path(other).resolve() or _REVISION.sub("", one) == _REVISION.sub("", other)
 
 
 def _held(name: str, store: ModelStore) -> Manifest | None:

@@ -31,6 +31,7 @@ from meshinfer.models.filenames import (
     TEMPLATES,
     TOKENIZER,
     WEIGHTS_INDEX,
+    is_pickle,
     is_text_file,
     is_weights,
     stored_name,
@@ -208,7 +209,7 @@ def _weights_by_content(directory: Path) -> list[Path]:
     if CONFIG not in names or any(map(is_weights, names)):
         return []
     own = (name for name in names if "adapter" not in name and not name.startswith((".", "consolidated")))
-    return [directory / name for name in own if is_safetensors(directory / name)]
+    return [directory / name for name in own if not is_pickle(name) and is_safetensors(directory / name)]
 
 
 @contextmanager

@@ -220,7 +220,13 @@ class ModelFiles:
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
         held = await trio.to_thread.run_sync(self._store.info, model_id)
-        info = await self._cards.get(model_id)
+        try:
+            info = await self._cards.get(model_id)
+        except UnknownModel as error:
+            if await trio.to_thread.run_sync(self._store.directory.is_missing):
+                what = f"{error.what}, and the models' directory {self._store.root} is missing"
+                raise UnknownModel(what, expected=error.expected, do="connect its disk") from error
+            raise
         if held is not None and held.files == info.files:
             return await trio.to_thread.run_sync(self._store.path, model_id)
         async with self._fetching_texts.hold(model_id):  # not `_fetching`: a request must not wait for a whole model
