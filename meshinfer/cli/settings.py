@@ -212,7 +212,14 @@ def _item_parser(field: str) -> Callable[[str], str]:
         from meshinfer.api.origins import parse_host, parse_origin
 
         return parse_origin if field == "allow_origins" else parse_host
-    return str
+    return _peer if field == "peers" else str
+
+
+def _peer(text: str) -> str:
+    from meshinfer.transport.addresses import parse_address
+
+    parse_address(text)
+    return text
 
 
 def _wrong(field: str, text: str, expected: str) -> BadInput:

@@ -8,7 +8,7 @@ import typer
 
 from meshinfer.base.errors import UnknownInstance
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url, mesh_model_ids
+from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.completion import mesh_models
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -94,4 +94,12 @@ def stop(
             "`meshinfer stop MODEL` frees a model's memory, `meshinfer leave` ends this node's agent",
             param_hint="MODEL",
         )
-    unload(model, None, home, api, api_key, as_json, verbose)
+    try:
+        unload(model, None, home, api, api_key, as_json, verbose)
+    except UnknownInstance:
+        url = agent_url(api, home)
+        if (stored := mesh_model(url, api_key, model)) not in mesh_model_ids(url, api_key):
+            raise
+        err.print(f"{stored} is not loaded.")  # as in Ollama, this is no failure
+        if as_json:
+            print_json([])

@@ -27,7 +27,7 @@ from rich.table import Table
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, only_error_in
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import home_option, with_home
@@ -37,7 +37,7 @@ from meshinfer.cli.options import (
     duration,
     host_name,
     memory_text,
-    model_id,
+    model_name,
     peer_addresses,
     web_origin,
 )
@@ -267,7 +267,7 @@ def up(
         list[str] | None,
         typer.Option(
             "--pin",
-            parser=model_id,
+            parser=model_name,
             metavar="MODEL",
             rich_help_panel=_MACHINE,
             help="Load this model at the start, and never unload it for lack of requests or memory. Stored for later starts. Can be repeated.",
@@ -347,7 +347,7 @@ def up(
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
         "keep_alive_seconds": keep_alive,
-        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *map(ModelId, pin or ())])),
+        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *_stored_names(home, pin or ())])),
     }
     given = {field: value for field, value in options.items() if value is not None}
     settings = with_values(dataclasses.replace(stored, **given), [] if memory is None else [f"memory={memory}"])
@@ -368,6 +368,17 @@ def up(
         steps.stop()
 
 
+def _stored_names(home: Path | None, names: Sequence[str]) -> list[ModelId]:
+    """The ids of these models. A part of a name selects among those of this node: the mesh's are not known yet."""
+    if not names:
+        return []
+    from meshinfer.cli.model_choice import id_or_name, model_among
+    from meshinfer.cli.models import store_of
+
+    held = [each.model_id for each in store_of(home).held()]
+    return [parse_model_id(model_among(id_or_name(name), held)) for name in names]
+
+
 def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
     """End an agent that `meshinfer run` started in this home, and store the models of `--pin`."""
     from meshinfer.cli.background import make_way
@@ -380,7 +391,7 @@ def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
         except BadInput as error:  # a full disk does not keep the agent from starting
             err.print(f"--pin holds for this start only: {error}", style="yellow", soft_wrap=True)
         else:
-            note = "Pinned models stay pinned after a restart, until `meshinfer config unset pinned_models`."
+            note = f"Pinned until `meshinfer config unset pinned_models`: {', '.join(settings.pinned_models)}"
             err.print(with_home(note, settings.home), style="dim", soft_wrap=True)
 
 

@@ -18,6 +18,7 @@ class ScriptedAgent:
     answers: dict[str, tuple[int, bytes]] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
     """Path with query, and body, of each request."""
+    authorizations: list[str | None] = field(default_factory=list)
 
     def says(self, path: str, body: Any, status: int = 200) -> None:
         self.answers[path] = (status, json.dumps(body).encode())
@@ -34,6 +35,7 @@ def scripted_agent() -> Iterator[ScriptedAgent]:
         def answer(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             scripted.asked.append((self.path, json.loads(body) if body else None))
+            scripted.authorizations.append(self.headers.get("Authorization"))
             status, content = scripted.answers.get(
                 urlsplit(self.path).path, (404, b'{"error": {"message": "no such thing"}}')
             )
