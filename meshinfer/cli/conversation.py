@@ -307,7 +307,9 @@ def _parameter_value(name: str, text: str) -> Any:
             return shlex.split(text)
         if math.isfinite(value := kind(text)) and value >= least:
             return value
-    expected = {int: "a whole number", float: "a number"}.get(kind, "words, in quotes if they have spaces")
+    expected = (
+        "words, in quotes if they have spaces" if kind is list else "a whole number" if kind is int else "a number"
+    )
     raise BadInput(f"{name} cannot be {text!r}", expected=f"{expected} of at least {least}" if least >= 0 else expected)
 
 

@@ -194,7 +194,7 @@ def remove(
 
     place = home_or_default(home)
     store, url = store_of(home), api_of(place)
-    stored = [*(each.model_id for each in store.held()), *store.unfinished()]
+    stored: list[str] = [*(each.model_id for each in store.held()), *store.unfinished()]
     known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
     for model in dict.fromkeys([_confirmed(name, known, stored, yes=yes) for name in models]):
         if url and model in stored:

@@ -131,9 +131,12 @@ def _keys() -> KeyBindings:
         else:
             buffer.validate_and_handle()
 
+    def line_break(event: KeyPressEvent) -> None:
+        event.current_buffer.insert_text("\n")
+
     keys = KeyBindings()
     keys.add("enter", filter=has_focus(DEFAULT_BUFFER))(enter)
-    keys.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
+    keys.add("escape", "enter")(line_break)
     return keys
 
 

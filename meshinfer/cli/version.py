@@ -29,7 +29,7 @@ def with_version_option(
         typer.Option("--version", is_eager=True, callback=_print_version, help="Same as `meshinfer version`."),
     ] = False,
 ) -> None:
-    """Serve language models together with other laptops in the network. Start with `meshinfer up`."""
+    """Serve language models together with other laptops in the network. Start with `meshinfer run MODEL`."""
 
 
 def version(as_json: JsonOption = False) -> None:

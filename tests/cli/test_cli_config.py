@@ -124,11 +124,11 @@ def test_a_mistake_in_the_file_is_named_and_can_be_removed(home: Path):
 
 
 def test_a_file_that_is_not_toml_is_never_overwritten(home: Path):
-    (home / "settings.toml").write_text("# mine\nname = 'open\n")
+    (home / "settings.toml").write_text("# mine\nmemory = 8GiB\n")
 
     result = config("set", "concurrency", "2")
 
-    assert (result.exit_code, (home / "settings.toml").read_text()) == (1, "# mine\nname = 'open\n")
+    assert (result.exit_code, (home / "settings.toml").read_text()) == (1, "# mine\nmemory = 8GiB\n")
     assert "line 2" in result.stderr
 
 

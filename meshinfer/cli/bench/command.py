@@ -14,7 +14,7 @@ import typer
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
-from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, model_id
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, model_name
 from meshinfer.cli.terminal import err, out, print_json
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def bench(
         str | None,
         typer.Argument(
             metavar="MODEL",
-            parser=model_id,
+            parser=model_name,
             help="A name from `meshinfer models list`, or a full `owner/name`. Not needed to compare files.",
         ),
     ] = None,
@@ -94,6 +94,7 @@ def bench(
 
     from meshinfer.cli.bench.report import Report
     from meshinfer.cli.bench.sides import read_side
+    from meshinfer.cli.model_choice import model_among
 
     names = compare or ((placement,) if placement else ())
     sides = [read_side(name) for name in names]
@@ -105,7 +106,8 @@ def bench(
             points = tuple(each.point for each in saved[0].points) if saved else DEFAULT_POINTS
         live = [side for side in sides if not isinstance(side, Report)] or [None]
         told = [side["model_id"] for side in live if isinstance(side, dict)]
-        model = _model_of([model, *told, *(run.model_id for run in saved)], names)
+        told += [run.model_id for run in saved]
+        model = _model_of([model and model_among(model, told), *told], names)
         with _progress() as tell, _terminating_as_interrupt():
             measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell)
     else:
