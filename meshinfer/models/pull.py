@@ -29,6 +29,7 @@ from meshinfer.models.catalogue import SMOLLM2_ID
 from meshinfer.models.download_rate import remember_rate
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.manifest import Manifest, Provenance, files_digest
+from meshinfer.models.own_code import code_files, is_trusted
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull_notes import noted
 from meshinfer.models.sources import ChangingSource, SharingSource, Source, choice
@@ -80,6 +81,11 @@ def pull(
     """
     watch = ProgressObserver(progress, should_stop)
     model_id, origin = choice.locate(what, store, as_id, local=local)
+    if trust_code and as_id is None and not is_path(what) and (held := store.info(model_id)):
+        directory = store.path(model_id)
+        if code_files(directory) and not is_trusted(directory):  # the user has read this code, not a newer version
+            store.trust_code(model_id)
+            return held
     if not look_again and not is_path(origin) and (held := store.info(model_id)):
         return held
     return _Pull(store, watch, describe, trust_code, look_again, tell).run(model_id, origin, wheel, base)

@@ -72,7 +72,7 @@ async def test_later_plans_fetch_only_what_is_missing(nodes: dict[NodeId, Node])
     part = await ben.fetch(info, 0, 2, rank=1, ranks=2)
     before = part.size_bytes
     await ben.fetch(info, 0, 2, lambda done, total: fetched.append((done, total)), rank=0, ranks=2)
-    assert fetched[0][0] >= 3 * MATRIX, "its own part was here"
+    assert 3 * MATRIX <= fetched[-1][0] < 3.2 * MATRIX, "the other rank's part"
     assert part.size_bytes - before == 3 * MATRIX
     assert part.layers() == ((0, 2),)
     assert part.of_ranks() == ()
