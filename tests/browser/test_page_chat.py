@@ -23,6 +23,16 @@ print("<b>hello</b>")
 |---|---|
 | 1 | 2 |
 """
+FILL_STORAGE = """() => {
+    for (let size = 2 ** 21, id = 0; size > 8; id += 1) {
+        const messages = [{ role: "user", content: "x".repeat(size) }];
+        try {
+            localStorage.setItem(`meshinfer.conversation.${id}`, JSON.stringify({ id, updated: id, messages }));
+        } catch {
+            size /= 2;
+        }
+    }
+}"""
 
 
 def _ask(page: Page, text: str) -> None:
@@ -159,6 +169,19 @@ def test_a_long_chat_goes_on_and_its_answers_keep_their_laptops(
         expect(answer).to_contain_text("did not see the 2 oldest messages")
         laptops = answer.get_by_role("group", name="Computed by").locator(".tag")
         expect(laptops).to_contain_text(["laptop-0", "laptop-1", "laptop-2"])
+
+
+def test_full_storage_has_a_button_that_makes_space(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node()
+    node.backend.script = Script(answer="fine")
+    with open_page(node) as page:
+        page.evaluate(FILL_STORAGE)
+        _ask(page, "hello")
+        expect(page.get_by_text("first word after")).to_be_visible()
+        page.get_by_role("alert").get_by_role("button", name="Delete the oldest chats").click()
+        expect(page.get_by_role("alert")).to_have_count(0)
+        page.reload()
+        expect(page.get_by_text("fine")).to_be_visible()
 
 
 def test_conversations_are_listed_and_can_be_deleted(

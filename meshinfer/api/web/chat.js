@@ -82,7 +82,7 @@ export function Chat({ id }) {
         <${ChatOptions} options=${conversation.options} onChange=${(options) => change({ options })} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
-      ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${{ label: "Delete the oldest chats", act: makeSpace }} /></div>`}
+      ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Print it", act: () => print() }} /></div>`}
       <${Messages} messages=${messages} writing=${writing !== null} again=${() => again()} fix=${fix} begin=${model && begin} edit=${setEdited} />
       ${edited !== null && html`<p class="hint">You are changing an earlier question. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
       <${Composer}

@@ -36,7 +36,7 @@ export function Message({ message, writing, again, edit, fix }) {
     )}
     ${message.unfinished && !writing && html`<p class="event">This answer is not complete. The page was closed, or another tab is still writing it.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
-    ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${fix} retry=${again} />`}
+    ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${again ? fix : false} retry=${again} />`}
     <${Route} message=${message} />
     <footer>
       <${Figures} message=${message} />

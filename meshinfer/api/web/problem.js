@@ -46,7 +46,7 @@ function firstSentence(message) {
 
 /**
  * `error`: `{message, code}`. `sentence` and `fix` replace those that follow from it; a fix is `{label, href}`, `{label, act}` or
- * `{copy}` with a command. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
+ * `{copy}` with a command, or false for a past error. `retry` repeats what failed. `role` is null for a lasting state, which screen readers should not announce.
  */
 export function Problem({ error, model, sentence, fix, retry, role = "alert", children }) {
   if (!error) return null;
@@ -60,7 +60,7 @@ export function Problem({ error, model, sentence, fix, retry, role = "alert", ch
   return html`<div class="problem" role=${role}>
     <${Icon} name="warning" />
     <p>${sentence || words ? shown : said(shown)}</p>
-    <${Fix} ...${chosen} />
+    ${chosen && html`<${Fix} ...${chosen} />`}
     ${(hasMore || children) && html`<details><summary>Details</summary>${hasMore && html`<p>${said(message)}</p>`}${children}</details>`}
   </div>`;
 }
