@@ -31,7 +31,7 @@ class Settings:
     home: Path = field(default_factory=default_home)
     """Only one agent can use a home; a second one is refused."""
 
-    models_dir: Path | None = None
+    models_dir: Path | None = field(default=None, kw_only=True)
     """Where models are stored, for example on an external disk. Without it: `models` in the home."""
 
     name: str = ""
@@ -73,7 +73,7 @@ class Settings:
     """Send heartbeats as empty deltas, for clients that cannot parse comments in event streams."""
     request_deadline_seconds: float = 0.0
     """Time limit for a whole request, including placing and loading the model. 0: none."""
-    request_stall_seconds: float = 600.0
+    request_stall_seconds: float = field(default=600.0, kw_only=True)
     """A request fails after this time without progress. Loading, prefill, tokens, and the work of requests that it waits for
     count as progress. 0: never."""
     peers: tuple[str, ...] = ()
@@ -96,7 +96,7 @@ class Settings:
     # --- machine ---
     memory_limit_bytes: int = 0
     """Memory for all models together. 0: the available memory minus the reserve."""
-    memory_limit_follows: bool = False
+    memory_limit_follows: bool = field(default=False, kw_only=True)
     """The limit is only an upper bound: less is offered while less is available. `--memory 50%` sets it."""
     memory_reserve: float = 0.1
     """Share of usable memory that is never leased. Raising it wastes memory; lowering it risks swapping."""

@@ -94,7 +94,7 @@ class PreviewsAnswer(TypedDict):
     declined: list[dict[str, Any]]
     losses: dict[str, LostModels]
     download: dict[str, Any] | None
-    evicts: list[str]
+    evicts: NotRequired[list[str]]
 
 
 class ModelAnswer(TypedDict):
