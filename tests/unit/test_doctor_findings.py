@@ -137,8 +137,9 @@ def test_a_refused_lan_is_reported_only_while_it_lasts() -> None:
 
 def test_the_disk_of_the_models_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     external = tmp_path / "external"
-    assert "is not there" in disk(tmp_path, external).text
-    external.mkdir()
+    external.symlink_to(tmp_path / "disk")
+    assert "is missing" in disk(tmp_path, external).text
+    (tmp_path / "disk").mkdir()
     monkeypatch.setattr("meshinfer.cli.doctor.machine.LITTLE_DISK_BYTES", 2**70)
     full = disk(tmp_path, external)
     assert str(external) in full.text

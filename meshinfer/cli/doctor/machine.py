@@ -25,6 +25,7 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
+from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
 from meshinfer.serving.machine.battery import battery
 
@@ -67,10 +68,11 @@ def settings(home: Path) -> tuple[Settings, list[Finding]]:
 
 def disk(home: Path, models_dir: Path | None = None) -> Finding:
     """Whether models have space in `models_dir`, or without one in the home."""
-    if models_dir is not None and not os.path.isdir(models_dir):  # noqa: PTH112 - Path.is_dir raises for a lost share
-        do = f"connect its disk, or {_MOVE_MODELS}"
-        return Finding("disk", f"the models' directory {models_dir} is not there", do, "notice")
     models = Settings(home=home, models_dir=models_dir).models_path
+    try:
+        ModelsDirectory(models, home).require()
+    except MeshinferError as error:
+        return Finding("disk", error.what, error.do, "notice")
     place = next((each for each in (models, *models.parents) if os.path.isdir(each)), Path("/"))  # noqa: PTH112
     try:
         with tempfile.TemporaryFile(dir=place):
