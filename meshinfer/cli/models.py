@@ -261,7 +261,8 @@ def _spread(
                 show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
-    holders = [nodes[node]["name"] for model in found for node in model["node_ids"] if node in nodes]
+    node_ids = dict.fromkeys(node for model in found for node in model["node_ids"])
+    holders = [nodes[node]["name"] for node in node_ids if node in nodes]
     if as_json:
         print_json({"id": model_id, "nodes": holders})
     else:

@@ -37,3 +37,9 @@ def versions_in(nodes: Iterable[NodeCard], model_id: ModelId) -> dict[NodeId, Mo
     """The version of each node that announces one, the newest first."""
     found = [(node.node_id, each) for node in nodes for each in node.versions if each.model_id == model_id]
     return dict(sorted(found, key=lambda pair: (-pair[1].pulled_at_ms, pair[1].files)))
+
+
+def is_superseded(nodes: Iterable[NodeCard], model_id: ModelId, digest: str) -> bool:
+    """Whether the newest version on `nodes` has other weights than `digest`."""
+    newest = next(iter(versions_in(nodes, model_id).values()), None)
+    return newest is not None and not digest.startswith(newest.digest)

@@ -27,7 +27,7 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
 from meshinfer.models.tensors import read_tensor_headers
 from meshinfer.models.text_cache import TextCache
-from meshinfer.models.versions import announced_versions
+from meshinfer.models.versions import announced_versions, is_superseded
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
@@ -474,6 +474,7 @@ async def test_a_node_with_an_old_copy_uses_the_new_weights(
     train_again(directory)
     new = pulled()
     assert [ben.cards.is_replaced(each) for each in (old, new)] == [True, False]
+    assert [is_superseded(ben.topology().nodes, MODEL, each.model_digest) for each in (old, new)] == [True, False]
     files = await ben.files.layers_path(new, 2, 4, lambda _done, _total: None)
     assert (files / weights(3)).read_bytes() == (directory / weights(3)).read_bytes()
 
