@@ -28,7 +28,7 @@ from meshinfer.cli.terminal import Table, err, out, printable, show_error
 
 HELP = (
     ("/set system TEXT", "Set the system prompt"),
-    ("/set parameter NAME VALUE", "Set temperature, seed, max_tokens, num_ctx, top_p, …; without a value, reset it"),
+    ("/set parameter NAME VALUE", "Set temperature, max_tokens, …; no value resets"),
     ("/set think, nothink", "Switch a model's reasoning on or off"),
     ("/set format json, noformat", "Ask for JSON, or for any text"),
     ("/set verbose, quiet", "Show or hide the speed of answers"),

@@ -136,4 +136,5 @@ def show_error(error: MeshinferError, home: Path | None, *, verbose: bool = Fals
 
 def print_json(value: Any) -> None:
     """Print `value` as one indented JSON document, without wrapping or colours."""
-    out.file.write(json.dumps(value, indent=2, ensure_ascii=False) + "\n")
+    # Other encodings would replace characters by `?`; escapes keep them.
+    out.file.write(json.dumps(value, indent=2, ensure_ascii=out.encoding != "utf-8") + "\n")
