@@ -21,6 +21,8 @@ INTERVAL_SECONDS = 0.02
 ROUND_SECONDS = 8.0
 ROUNDS = 4
 GROWTH = 1.15
+SAMPLES = 8
+"""The smallest counts: events that arrive between a collection and its measurement leave new garbage."""
 
 
 async def keep_busy(backend: FakeBackend, interval_seconds: float) -> None:
@@ -36,9 +38,11 @@ async def keep_busy(backend: FakeBackend, interval_seconds: float) -> None:
 def used(page: Page, node: Any) -> dict[str, float]:
     """The page's memory without garbage, its elements and listeners, and the processor time of the node's thread."""
     tools = page.context.new_cdp_session(page)
-    tools.send("HeapProfiler.collectGarbage")
-    heap = tools.send("Runtime.getHeapUsage")["usedSize"]
-    elements = tools.send("Memory.getDOMCounters")
+    samples = list[tuple[float, dict[str, float]]]()
+    for _ in range(SAMPLES):
+        tools.send("HeapProfiler.collectGarbage")
+        samples.append((tools.send("Runtime.getHeapUsage")["usedSize"], tools.send("Memory.getDOMCounters")))
+    heap, elements = min(samples, key=lambda sample: sample[0])
     tools.detach()
     seconds = node.run(time.thread_time)
     return {"heap": heap, "elements": elements["nodes"], "listeners": elements["jsEventListeners"], "seconds": seconds}

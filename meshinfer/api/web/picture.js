@@ -1,7 +1,7 @@
 // The mesh as a picture: laptops with their layers of each model, the links between them, and what travels on those now.
 
 import { bandwidth, bytes, count, layerSpan, percent, seconds, shortModel, speed } from "./format.js";
-import { html, useState, useSize } from "./html.js";
+import { html, useMemo, useSize, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { joinedSeats, Layers, STATES } from "./layers.js";
 import { arrange, between } from "./layout.js";
@@ -31,7 +31,7 @@ export function Picture() {
   const ids = [...new Set([...piped, ...present, ...lost])];
   if (ids.length === 1) ids.push(INVITED);
   const rows = Math.min(MOST_MODELS, Math.max(1, ...present.map((id) => heldBy(id, instances).length)));
-  const layout = size.width > 0 && arrange(ids.length, size.width, size.height, 6.2 + 2.9 * rows);
+  const layout = useMemo(() => size.width > 0 && arrange(ids.length, size.width, size.height, 6.2 + 2.9 * rows), [ids.length, size, rows]);
   const at = layout && Object.fromEntries(ids.map((id, index) => [id, layout.places[index]]));
   const place = (id) => ({ left: `${at[id].x}px`, top: `${at[id].y}px`, width: `${layout.box.width}px`, height: `${layout.box.height}px` });
   const laptop = (id) => {
