@@ -55,7 +55,7 @@ class AdapterSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class Adapter:
+class LoraAdapter:
     """An adapter in a directory."""
 
     file: Path
@@ -75,7 +75,7 @@ def is_adapter_alone(names: Collection[str]) -> bool:
     return has_adapter(names) and not any(map(is_weights, names))
 
 
-def read_adapter(directory: Path, where: str) -> Adapter:
+def read_adapter(directory: Path, where: str) -> LoraAdapter:
     """The adapter in `directory`. `where` names that in errors.
 
     Raises:
@@ -106,7 +106,7 @@ def read_adapter(directory: Path, where: str) -> Adapter:
             f"{ADAPTER_CONFIG} in {where} has no valid scale for the adapter ({error})",
             expected="`lora_parameters.scale` as mlx-lm writes it, or `lora_alpha` as PEFT does",
         ) from error
-    return Adapter(file, settings, base_named_by(config))
+    return LoraAdapter(file, settings, base_named_by(config))
 
 
 def base_named_by(config: dict[str, Any]) -> str:

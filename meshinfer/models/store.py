@@ -55,6 +55,7 @@ _LONG_AGO = 946_684_800
 _NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
 _HUB = "hub"
 _STATE = "state"
+_LATEST_PULL = ".latest-pull"
 _REPLACED = "replaced"
 """In the directory of an unfinished model: the old version, for the moment in which the new one takes its place."""
 _NOTE = "source"
@@ -385,7 +386,9 @@ class ModelStore:
         staging.record_trust()
         check_model(staging.files, trusts_code=staging.trusts_code or as_listed)
         repository = staging.source.removeprefix("hub ") if staging.source.startswith("hub ") else ""
-        pulled = (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self._now_ms(model_id), repository[:200])
+        pulled = (
+            (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self.pull_time_ms(model_id), repository[:200])
+        )
         info = ModelInfo(describe(staging.files, model_id, watch), tuple(files), *pulled)
         check_info(info, model_id)
         manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
@@ -401,16 +404,29 @@ class ModelStore:
     def confirm(self, model_id: ModelId, provenance: Provenance) -> ModelInfo:
         """Record that a stored model is intact and the same as its source. The caller holds the lock of `making`."""
         manifest = self._require(model_id)
-        info = replace(manifest.info, pulled_at_ms=self._now_ms(model_id))
+        info = replace(manifest.info, pulled_at_ms=self.pull_time_ms(model_id))
         write_atomically(
             self._place(model_id) / MANIFEST, encode_manifest(replace(manifest, info=info, provenance=provenance))
         )
         return info
 
-    def _now_ms(self, model_id: ModelId) -> int:
-        """The time of a pull. It is later than that of the stored version, even if the clock was set back."""
+    def pull_time_ms(self, model_id: ModelId) -> int:
+        """The time of a pull, as a hybrid logical clock: later than every version that this node has heard of."""
         held = self.info(model_id)
-        return max(time.time_ns() // 1_000_000, held.pulled_at_ms + 1 if held else 0)
+        return max(_wall_clock_ms(), self._latest_heard_ms() + 1, held.pulled_at_ms + 1 if held else 0)
+
+    def hear_of_pull(self, pulled_at_ms: int) -> None:
+        """Note the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
+        if pulled_at_ms > _wall_clock_ms() and pulled_at_ms > self._latest_heard_ms():
+            with suppress(OSError, Refused):
+                self.directory.create()
+                write_atomically(self.root / _LATEST_PULL, str(min(pulled_at_ms, 2**52)).encode())
+
+    def _latest_heard_ms(self) -> int:
+        try:
+            return int((self.root / _LATEST_PULL).read_bytes())
+        except (OSError, ValueError):
+            return 0
 
     def trust_code(self, model_id: ModelId) -> None:
         """Let the code that came with a stored model run on this node. Does nothing if it needs none.
@@ -554,6 +570,10 @@ class ModelStore:
             yield
         finally:
             lock.release()
+
+
+def _wall_clock_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _delete_others(directory: Path, names: Collection[str]) -> None:

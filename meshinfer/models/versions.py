@@ -1,7 +1,8 @@
 """Which version of a model the mesh uses: the one that a pull has found at its source last.
 
 Each node announces the newest version of each model that it stores, whole or in part. A node that copies a model takes
-over the time of its pull, so a copy of an old version never counts as new.
+over the time of its pull, so a copy of an old version never counts as new. Times come from a hybrid logical clock
+(`ModelStore.pull_time_ms`), so a wrong wall clock does not change their order among nodes that see each other.
 """
 
 from __future__ import annotations
@@ -31,6 +32,11 @@ def announced_versions(store: ModelStore, parts: PartStore) -> tuple[ModelVersio
     ]
     newest = {info.card.model_id: info for info in sorted(stored, key=lambda info: info.pulled_at_ms)}
     return tuple(version_of(info) for _, info in sorted(newest.items()) if info.pulled_at_ms)[:_VERSIONS_ON_CARD]
+
+
+def hear_of_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
+    """Make the next pull into `store` later than all that `nodes` announce. Blocks."""
+    store.hear_of_pull(max((each.pulled_at_ms for node in nodes for each in node.versions), default=0))
 
 
 def versions_in(nodes: Iterable[NodeCard], model_id: ModelId) -> dict[NodeId, ModelVersion]:

@@ -27,7 +27,7 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
 from meshinfer.models.tensors import read_tensor_headers
 from meshinfer.models.text_cache import TextCache
-from meshinfer.models.versions import announced_versions, is_superseded
+from meshinfer.models.versions import announced_versions, hear_of_versions, is_superseded
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
@@ -477,6 +477,19 @@ async def test_a_node_with_an_old_copy_uses_the_new_weights(
     assert [is_superseded(ben.topology().nodes, MODEL, each.model_digest) for each in (old, new)] == [True, False]
     files = await ben.files.layers_path(new, 2, 4, lambda _done, _total: None)
     assert (files / weights(3)).read_bytes() == (directory / weights(3)).read_bytes()
+
+
+async def test_the_later_pull_wins_although_another_clock_is_ahead(
+    nodes: dict[NodeId, Node], directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+    with monkeypatch.context() as ahead:
+        ahead.setattr("time.time_ns", lambda: 2**62)
+        pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
+    hear_of_versions(ben.store, ben.topology().nodes)
+    train_again(directory)
+    new = pull(str(directory), ben.store, lambda _: None, MODEL, describe=describe)
+    assert await anna.cards.get(MODEL) == new
 
 
 async def test_a_node_with_an_old_copy_uses_the_new_template(

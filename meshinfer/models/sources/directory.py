@@ -19,7 +19,7 @@ from meshinfer.models.adapters import (
     ADAPTER_CONFIG,
     ADAPTER_FILES,
     STORED_ADAPTER,
-    Adapter,
+    LoraAdapter,
     has_adapter,
     is_adapter_alone,
     read_adapter,
@@ -152,7 +152,7 @@ def take_files(paths: list[Path], staging: PartialModel, watch: ProgressObserver
         take_file(path, stored_name(path), staging, watch)
 
 
-def take_adapter(adapter: Adapter, base: BaseModel | None, staging: PartialModel, watch: ProgressObserver) -> None:
+def take_adapter(adapter: LoraAdapter, base: BaseModel | None, staging: PartialModel, watch: ProgressObserver) -> None:
     """Add an adapter to the model in `staging`, which is `base` or else the model beside the adapter.
 
     Trainers save the tokenizer and the chat template that they used with the adapter. These replace the base model's.

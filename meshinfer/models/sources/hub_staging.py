@@ -6,7 +6,6 @@ All are of the revision that was the newest one at the beginning, so that two re
 from __future__ import annotations
 
 import shutil
-import time
 from collections.abc import Collection
 
 from meshinfer.base.errors import BadInput, CorruptModel, Refused
@@ -38,7 +37,7 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
     with store.making(model_id, watch) as staging:
         known = read_description(staging.root / INDEX) if staging.source.startswith(SOURCE) else None
         if known is None:
-            known = _begin(repository, staging, watch)
+            known = _begin(repository, staging, watch, store.pull_time_ms(model_id))
         info, index = known
         revision = staging.source.rpartition("@")[2]
         wanted = [file for file in info.files if file.name in names]
@@ -61,7 +60,9 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
         write_description(staging.root / INDEX, info, index)
 
 
-def _begin(repository: HubRepository, staging: PartialModel, watch: ProgressObserver) -> tuple[ModelInfo, PieceIndex]:
+def _begin(
+    repository: HubRepository, staging: PartialModel, watch: ProgressObserver, pulled_at_ms: int
+) -> tuple[ModelInfo, PieceIndex]:
     revision, listed = repository.list_files(watch)
     if gguf_files(listed, repository.name):
         raise Refused(f"{repository.name} is in GGUF format", do="pull it without --spread")
@@ -84,7 +85,7 @@ def _begin(repository: HubRepository, staging: PartialModel, watch: ProgressObse
             if not is_weights(path.name)
         ]
         stored = tuple(sorted((*weights, *texts), key=lambda file: file.name))
-        info = ModelInfo(card, stored, time.time_ns() // 1_000_000, f"{repository.name}@{revision}"[:200])
+        info = ModelInfo(card, stored, pulled_at_ms, f"{repository.name}@{revision}"[:200])
         index = PieceIndex(  # in the same order as that of a complete model
             tuple(
                 divide(headers, file, uses)
