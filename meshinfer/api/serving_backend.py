@@ -14,6 +14,7 @@ from meshinfer.api.recent_warnings import Warned
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.models.progress import Progress
+from meshinfer.models.versions import is_superseded
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
@@ -80,6 +81,7 @@ class ServingBackend:
         return tuple(
             ModelEntry(*model, file_bytes, tuple(nodes), states.get(model[0], ""), in_part.get(model, {}))
             for model, (file_bytes, nodes) in sorted(held.items())
+            if not is_superseded(self.topology().nodes, *model)
         )
 
     def runners(self) -> tuple[RunnerEntry, ...]:
