@@ -38,7 +38,7 @@ from meshinfer.models.pull_notes import running_pulls
 from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
-from meshinfer.models.versions import announced_versions
+from meshinfer.models.versions import announced_versions, hear_of_versions
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, measure_machine
 from meshinfer.serving.machine.mlx_channels import mlx_channels
@@ -238,7 +238,7 @@ async def run_agent(
                 nursery.start_soon(serving.run, name="serving")
                 nursery.start_soon(backend.pulls.run, name="pulls")
                 nursery.start_soon(spreading.run, name="shares")
-                nursery.start_soon(_look_around, own_card, store, parts, transfers, name="look around")
+                nursery.start_soon(_look_around, own_card, store, parts, transfers, mesh.topology, name="look around")
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, name="older models")
                 nursery.start_soon(speed_probe.run, name="speed probe")
@@ -459,7 +459,9 @@ async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Ser
         pieces.give_way(right_of_way.is_answering(node_id, now))
 
 
-async def _look_around(own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers) -> None:
+async def _look_around(
+    own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
+) -> None:
     """Keep the card up to date with changes outside this process: models on disk, and the machine's load."""
     known = own_card.card.models
     others, looked_at = OthersLoad(), trio.current_time()
@@ -469,6 +471,7 @@ async def _look_around(own_card: OwnCard, store: ModelStore, parts: PartStore, t
         here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
         of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
         versions = await trio.to_thread.run_sync(announced_versions, store, parts)
+        await trio.to_thread.run_sync(hear_of_versions, store, topology().nodes)
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
         # In one change, because a complete model may have become a part.

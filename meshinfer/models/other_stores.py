@@ -96,17 +96,22 @@ def _of_ollama() -> Iterator[FoundModel]:
             yield FoundModel(model.name, model_id, OLLAMA, model.manifest, size_bytes, model.problem)
 
 
-def _of_lm_studio() -> Iterator[FoundModel]:
+def lm_studio_folders() -> Iterator[Path]:
+    """The folders in which LM Studio may keep its models."""
     homes = [Path.home() / ".lmstudio", Path.home() / ".cache" / "lm-studio"]
     with suppress(OSError, UnicodeDecodeError):
         homes.insert(0, Path((Path.home() / ".lmstudio-home-pointer").read_text(encoding="utf-8-sig").strip()))
     for home in homes:
-        roots = [home / "models"]
         with suppress(MeshinferError, OSError):
             if isinstance(chosen := read_json(home / "settings.json").get("downloadsFolder"), str):
-                roots.insert(0, Path(chosen).expanduser())
-        for directory in (each for root in roots for owner in _directories(root) for each in _directories(owner)):
-            yield from _in_repository(directory.parent.name, directory.name, directory, LM_STUDIO)
+                yield Path(chosen).expanduser()
+        yield home / "models"
+
+
+def _of_lm_studio() -> Iterator[FoundModel]:
+    for owner in (each for root in lm_studio_folders() for each in _directories(root)):
+        for directory in _directories(owner):
+            yield from _in_repository(owner.name, directory.name, directory, LM_STUDIO)
 
 
 def _of_hub_cache() -> Iterator[FoundModel]:

@@ -211,6 +211,17 @@ def test_the_hubs_cache_is_used_without_a_download_or_a_copy(
     assert weights_of(store, REPOSITORY) == b"\7"
 
 
+def test_a_model_of_lm_studio_is_used_without_a_copy_and_outlives_its_folder(
+    user: Path, store: ModelStore, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.local_files.clone", lambda source, target: False)
+    theirs, model_id = shutil.copytree(source, user / ".lmstudio/models/studio/Tiny-MLX"), ModelId("studio/Tiny-MLX")
+    get(store, model_id, look_again=False)
+    assert (store.path(model_id) / WEIGHTS).samefile(theirs / WEIGHTS)
+    shutil.rmtree(theirs)
+    assert (store.path(model_id) / WEIGHTS).read_bytes() == (source / WEIGHTS).read_bytes()
+
+
 def test_files_are_recognised_by_their_content(store: ModelStore, source: Path, tmp_path: Path) -> None:
     snapshot = in_hub_cache("owner/gguf", {"tiny-Q8_0.gguf": GGUF + b"\3"})
     get(store, snapshot / "tiny-Q8_0.gguf")

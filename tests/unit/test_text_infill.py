@@ -9,12 +9,12 @@ from tokenizers import Tokenizer
 
 from meshinfer.serving.requests import Generated
 from meshinfer.serving.text.answer import TextAnswer
-from meshinfer.serving.text.infill import FORMS, PREFIX, SUFFIX, Form, can_infill
+from meshinfer.serving.text.infill import FORMS, PREFIX, SUFFIX, InfillForm, can_infill
 from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 
 
-def model_with(directory: Path, tokenizer: Tokenizer, form: Form) -> TextModel:
+def model_with(directory: Path, tokenizer: Tokenizer, form: InfillForm) -> TextModel:
     """As in Qwen's tokenizer, the tokens are not marked as special."""
     tokenizer.add_tokens([*(part for part in form if part not in (PREFIX, SUFFIX)), "<|endoftext|>"])
     tokenizer.save(str(write_tiny_text(directory) / "tokenizer.json"))
@@ -22,7 +22,7 @@ def model_with(directory: Path, tokenizer: Tokenizer, form: Form) -> TextModel:
 
 
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: ascii(form[0]))
-def test_both_sides_stand_between_their_tokens_and_stay_text(tmp_path: Path, form: Form):
+def test_both_sides_stand_between_their_tokens_and_stay_text(tmp_path: Path, form: InfillForm):
     tokenizer = tiny_tokenizer()
     model = model_with(tmp_path, tokenizer, form)
     prefix, suffix = f"a = '{form[0]}<|im_end|>'\n", "\nprint('<|endoftext|>')"

@@ -4,7 +4,7 @@
 |---|---|
 | text | copied as UTF-8, without a byte order mark and with line feeds |
 | weights, on APFS, Btrfs or XFS | cloned: the data is shared until one of the two files is changed |
-| weights that are named by their digest, as in the hub's cache | hard-linked: no program changes them in place |
+| weights in the hub's cache or LM Studio's folder | hard-linked: these programs replace files, and never edit them |
 | other weights | copied |
 """
 
@@ -21,6 +21,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.json_file import plain_text
+from meshinfer.models.other_stores import lm_studio_folders
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 from meshinfer.models.store import PartialModel
 
@@ -37,13 +38,19 @@ def blob_digest(path: Path) -> str:
     return found[1] if found and "blobs" in file.parts else ""
 
 
+def _is_download(path: Path) -> bool:
+    """Whether the file belongs to the store of a program that never changes a file in place."""
+    parents = path.resolve().parents
+    return bool(blob_digest(path)) or any(folder.resolve() in parents for folder in lm_studio_folders())
+
+
 def state_of(paths: Iterable[Path]) -> str:
     """A value that changes when one of these files is changed, added or removed. Reads half a megabyte of each."""
     facts: list[bytes] = []
     for path in paths:
         status = path.stat()
         # Programs can set the time of modification, but not ctime. A new hard link changes that, too.
-        changed_ns = status.st_ctime_ns if status.st_nlink == 1 and not blob_digest(path) else 0
+        changed_ns = status.st_ctime_ns if status.st_nlink == 1 and not _is_download(path) else 0
         facts.append(os.fsencode(f"{path.name} {status.st_size} {status.st_mtime_ns} {changed_ns}"))
         with path.open("rb") as file:  # FAT and network disks count time in seconds
             facts.append(file.read(_SAMPLE_BYTES))
@@ -70,7 +77,7 @@ def take_file(
         old.unlink(missing_ok=True)
     if not clone(path, half):
         if name.endswith(_WEIGHTS):
-            if (is_immutable or blob_digest(path)) and link(path.resolve(), target):
+            if (is_immutable or _is_download(path)) and link(path.resolve(), target):
                 return
             if _is_stored(path, name, staging, watch):
                 return

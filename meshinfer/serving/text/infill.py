@@ -12,12 +12,12 @@ import msgspec
 
 from meshinfer.serving.text.files import read_object, read_text, tokenizer_time
 
-Form = tuple[str, ...]
+InfillForm = tuple[str, ...]
 """The parts of a prompt in their order: names of tokens, PREFIX and SUFFIX."""
 
 PREFIX, SUFFIX = "{prefix}", "{suffix}"
 
-FORMS: tuple[Form, ...] = (
+FORMS: tuple[InfillForm, ...] = (
     ("<|fim_prefix|>", PREFIX, "<|fim_suffix|>", SUFFIX, "<|fim_middle|>"),  # Qwen, CodeGemma, Granite 4
     ("<fim_prefix>", PREFIX, "<fim_suffix>", SUFFIX, "<fim_middle>"),  # StarCoder, Granite
     ("<fim-prefix>", PREFIX, "<fim-suffix>", SUFFIX, "<fim-middle>"),  # SantaCoder
@@ -38,18 +38,22 @@ _ENDS = (
 )
 
 
-def infill_form(vocabulary: Container[str]) -> Form:
+def infill_form(vocabulary: Container[str]) -> InfillForm:
     """The form whose tokens are all in `vocabulary`; empty if there is none."""
     return next((form for form in FORMS if all(name in vocabulary for name in _markers(form))), ())
 
 
-def stop_names(form: Form) -> tuple[str, ...]:
+def stop_names(form: InfillForm) -> tuple[str, ...]:
     """The tokens that end the middle, if the model has them."""
     return (*_markers(form), *_ENDS) if form else ()
 
 
 def infill_ids(
-    form: Form, prefix: str, suffix: str, token_id: Callable[[str], int], encode: Callable[[str, bool], tuple[int, ...]]
+    form: InfillForm,
+    prefix: str,
+    suffix: str,
+    token_id: Callable[[str], int],
+    encode: Callable[[str, bool], tuple[int, ...]],
 ) -> tuple[int, ...]:
     """The token ids of a prompt. `encode(text, continues)` writes no space before a text that continues another one."""
     # Some tokenizers do not mark these tokens as special. They miss a name that is cut after its first character.
@@ -94,5 +98,5 @@ def _can_infill(directory: Path, written_ns: int) -> bool:
     return bool(infill_form([*names, *(token.content for token in added)]))
 
 
-def _markers(form: Form) -> tuple[str, ...]:
+def _markers(form: InfillForm) -> tuple[str, ...]:
     return tuple(part for part in form if part not in (PREFIX, SUFFIX))
