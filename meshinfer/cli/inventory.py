@@ -177,33 +177,43 @@ def print_model(url: str, api_key: str, model: str) -> None:
     out.print(Text(model, style="bold"), table, sep="\n", crop=False)
 
 
-def remove(
-    models: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="Names from `meshinfer list`."
-        ),
-    ],
-    home: HomeOption = None,
-    api_key: ApiKeyOption = "",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name without asking.")] = False,
-) -> None:
+_Models = Annotated[
+    list[str],
+    typer.Argument(metavar="MODEL", parser=model_name, autocompletion=mesh_models, help="Names from `meshinfer list`."),
+]
+_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name without asking.")]
+
+
+def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
     """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
     from meshinfer.cli.agent_client import delete, get
     from meshinfer.transport.home_lock import api_of
 
-    place = home_or_default(home)
-    store, url = store_of(home), api_of(place)
-    stored: list[str] = [*(each.model_id for each in store.held()), *store.unfinished()]
-    known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
-    for model in dict.fromkeys([_confirmed(name, known, stored, yes=yes) for name in models]):
-        if url and model in stored:
+    url = api_of(home_or_default(home))
+    for model in _to_delete(models, home, api_key, yes=yes):
+        if url:
             here, instances = get(url, api_key, "/node_id"), get(url, api_key, "/instance")["instances"]
             for each in instances:
                 is_here = each["model_id"] == model and any(seat["node_id"] == here for seat in each["seats"])
                 if is_here and not is_answering(each):
                     delete(url, api_key, f"/instance/{each['instance_id']}")
         remove_model(model, home, api_key)
+
+
+def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
+    """Delete models from this node, including incomplete downloads. A model that is loaded here is refused."""
+    for model in _to_delete(models, home, api_key, yes=yes):
+        remove_model(model, home, api_key)
+
+
+def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) -> list[str]:
+    """The ids of all these models, so that an ambiguous name deletes nothing."""
+    from meshinfer.transport.home_lock import api_of
+
+    store, url = store_of(home), api_of(home_or_default(home))
+    stored: list[str] = [*(each.model_id for each in store.held()), *store.unfinished()]
+    known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]
+    return list(dict.fromkeys(_confirmed(name, known, stored, yes=yes) for name in names))
 
 
 def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> str:
