@@ -177,6 +177,10 @@ class Backend(Protocol):
         """Place this model so again after a restart, until it is unloaded."""
         ...
 
+    async def forget(self, model_id: ModelId) -> bool:
+        """Undo `remember`. False if nothing was remembered for this model."""
+        ...
+
     async def delete(self, instance_id: InstanceId) -> Deleted:
         """Delete an instance. Raises UnknownInstance."""
         ...

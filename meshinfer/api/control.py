@@ -24,6 +24,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.control_schemas import (
     DeletedInstance,
+    ForgottenLoad,
     InstanceAnswer,
     InstancesAnswer,
     LatestPlacements,
@@ -160,6 +161,7 @@ class ControlApi:
             Route("/instance", self._place, methods=["POST"]),
             Route("/instance/{instance_id}", self._instance, methods=["GET"]),
             Route("/instance/{instance_id}", self._delete, methods=["DELETE"]),
+            Route("/loads/{model_id:path}", self._forget, methods=["DELETE"]),
         ]
 
     @described(answer=str)
@@ -285,6 +287,12 @@ class ControlApi:
             }
         )
 
+    @described(answer=ForgottenLoad)
+    async def _forget(self, request: Request) -> Response:
+        """Do not load a model again after a restart of this node, and forget the options of its load."""
+        model_id = ModelId(request.path_params["model_id"])
+        return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
+
     async def _best_of(self, places: Sequence[Place]) -> tuple[Place, Preview]:
         """The one of `places` that a request would get, with its preview. If none fits, the refusal of one full context.
 
@@ -293,15 +301,15 @@ class ControlApi:
         usual_tokens = places[0].workload.context_tokens
         previews: list[tuple[Place, Preview]] = []
         for place in places:
-            evicting = next((each for each in previews if each[1].plans), None)
-            if evicting and place.workload.pool_tokens < usual_tokens:
+            if any(preview.plans for _, preview in previews) and place.workload.pool_tokens < usual_tokens:
                 break
             preview = await self._preview_of(place)
             if preview.plans and not preview.evicts:
                 return place, preview
             previews.append((place, preview))
         roomy = [each for each in previews if each[0].workload.pool_tokens >= usual_tokens]
-        return next((each for each in previews if each[1].plans), roomy[-1])
+        possible = [each for each in previews if each[1].plans]
+        return min(possible, key=lambda each: len(each[1].evicts), default=roomy[-1])
 
     async def _preview_of(self, place: Place) -> Preview:
         return await self._backend.previews(place.model_id, place.workload, place.constraints, replaces=place.replaces)

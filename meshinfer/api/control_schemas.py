@@ -61,6 +61,13 @@ class DeletedInstance(TypedDict):
     unconfirmed: list[str]
 
 
+class ForgottenLoad(TypedDict):
+    """`forgotten` is false if this node remembered no load of the model."""
+
+    model_id: str
+    forgotten: bool
+
+
 class TopologyAnswer(TypedDict):
     """`nodes` has the card of each live node by its id, with its links to others."""
 

@@ -28,6 +28,7 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.requests import Finished, Generated, GenerateRequest
@@ -332,7 +333,7 @@ def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings:
 
 def usual_context(card: ModelCard, settings: Settings) -> int:
     """The context that is reserved at first. It grows with the conversation."""
-    return min(settings.context_tokens, card.max_context_tokens or settings.context_tokens)
+    return min(settings.context_tokens, context_limit(card))
 
 
 def session_id_for(request_id: str, answer: int) -> SessionId:

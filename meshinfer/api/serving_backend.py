@@ -164,6 +164,9 @@ class ServingBackend:
     async def remember(self, place: Place) -> None:
         await self._serving.planner_client.loads.remember(place)
 
+    async def forget(self, model_id: ModelId) -> bool:
+        return await self._serving.planner_client.loads.forget(model_id)
+
     async def delete(self, instance_id: InstanceId) -> Deleted:
         freed, unconfirmed = await self._serving.planner_client.delete(instance_id)
         return Deleted(instance_id, freed, unconfirmed)

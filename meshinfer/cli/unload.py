@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated
+from urllib.parse import quote
 
 import typer
 
-from meshinfer.base.errors import UnknownInstance
+from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.completion import mesh_models
@@ -57,6 +59,11 @@ def unload(
         for each in instances
         if each["model_id"] == model and instance in {None, each["instance_id"]}
     ]
+    if not found and instance is None and _forget_load(url, api_key, model):
+        err.print(f"{model} is not loaded, and will not be loaded again at a restart.")
+        if as_json:
+            print_json([])
+        return
     if not found:
         named = f"{model} has no instance {instance}" if instance else f"{model} is not loaded"
         raise UnknownInstance(named, do="`meshinfer ps` shows what is")
@@ -73,6 +80,16 @@ def unload(
                 "Some of its nodes did not confirm this. They free their memory as soon as they learn of it.",
                 style="yellow",
             )
+
+
+def _forget_load(url: str, api_key: str, model: str) -> bool:
+    """Whether the agent remembered a load of this model, which was evicted or did not fit."""
+    from meshinfer.cli.agent_client import delete
+
+    with suppress(MeshinferError):  # agents of earlier releases remember none
+        stored = mesh_model(url, api_key, model)
+        return delete(url, api_key, f"/loads/{quote(stored)}")["forgotten"]
+    return False
 
 
 def stop(

@@ -1,8 +1,8 @@
 """Sizes of an instance's KV cache pool: which ones to try, and the longest conversation that the mesh can hold. Pure.
 
 The pool has `context_tokens × concurrency` tokens, and one session may take all of it. So a smaller pool keeps its slots
-for concurrent sessions and reserves fewer tokens for each. A single slot is the last resort: it saves the padding of
-batches, and the sliding windows and recurrent states of the other slots.
+for concurrent sessions and reserves fewer tokens for each. A single slot is tried before the pool falls below one
+usual context, and last: it saves the padding of batches, and the sliding windows and recurrent states of the other slots.
 """
 
 from __future__ import annotations
@@ -29,11 +29,6 @@ def context_limit(card: ModelCard) -> int:
     return card.max_context_tokens or LONGEST_CONTEXT
 
 
-def usual_context(card: ModelCard, context_tokens: int) -> int:
-    """`context_tokens`, or less if the model does not support that many."""
-    return min(context_tokens, context_limit(card))
-
-
 def pool_sizes(workload: Workload, tokens: int, limit: int) -> list[Workload]:
     """Reservations like `workload` whose pool holds `tokens`, in the order of preference.
 
@@ -45,17 +40,18 @@ def pool_sizes(workload: Workload, tokens: int, limit: int) -> list[Workload]:
     halves = (first >> shift for shift in range(1, first.bit_length()))
     sizes = {first, *halves, tokens * 5 // 4, tokens + HEADROOM_TOKENS, tokens}
     descending = sorted((size for size in sizes if max(1, tokens) <= size <= first), reverse=True)
-    found = [_with_pool(workload, size, limit) for size in descending]
+    found = [with_pool(workload, size, limit) for size in descending]
     one_slot = replace(workload, concurrency=1)
     if workload.concurrency > 1:
         # The usual context in one slot comes before smaller pools with all slots.
         at = sum(each.pool_tokens >= workload.context_tokens for each in found)
         found[at:at] = [one_slot] if tokens <= workload.context_tokens else []
-        found.append(_with_pool(one_slot, max(1, tokens), limit))
+        found.append(with_pool(one_slot, max(1, tokens), limit))
     return [each for each in dict.fromkeys(found) if each.pool_tokens >= tokens]
 
 
-def _with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
+def with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
+    """`workload` with the same slots and the smallest pool of at least `pool_tokens`, as far as `limit` allows."""
     context = -(-pool_tokens // (workload.concurrency * CONTEXT_STEP)) * CONTEXT_STEP
     most = workload.context_tokens if pool_tokens <= workload.pool_tokens else limit
     return replace(workload, context_tokens=min(context, most))

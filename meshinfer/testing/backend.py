@@ -255,6 +255,11 @@ class FakeBackend:
         await trio.lowlevel.checkpoint()
         self.remembered.append(place)
 
+    async def forget(self, model_id: ModelId) -> bool:
+        await trio.lowlevel.checkpoint()
+        before, self.remembered = self.remembered, [each for each in self.remembered if each.model_id != model_id]
+        return before != self.remembered
+
     async def delete(self, instance_id: InstanceId) -> Deleted:
         await trio.lowlevel.checkpoint()
         instance = self._instances.pop(instance_id, None)

@@ -89,7 +89,7 @@ def test_commands_use_the_agent_of_the_home(tmp_path: Path, agent: ScriptedAgent
         result = CliRunner().invoke(app, ["unload", "tiny", "--home", str(tmp_path)], env={"MESHINFER_API": ""})
 
     assert "tiny is not loaded" in result.stderr
-    assert [path for path, _ in agent.asked] == ["/instance"]
+    assert agent.asked[0][0] == "/instance"
 
 
 @pytest.mark.parametrize(

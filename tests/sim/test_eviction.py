@@ -129,6 +129,27 @@ def test_a_pinned_model_is_loaded_at_the_start_and_stays() -> None:
     simulate(cluster_of(pinned_models=(A,)), scenario, 1)
 
 
+def test_a_pinned_model_gives_back_the_pool_of_a_long_conversation() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        await ask(cluster, node, A, length=4000)
+        await ask(cluster, node, B)
+        assert pools(node) == {A: 256, B: 256}
+
+    simulate(cluster_of(80 * MIB, pinned_models=(A,), context_tokens=256, concurrency=1), scenario, 1)
+
+
+def test_no_model_is_evicted_only_for_a_larger_pool() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        await ask(cluster, node, A)
+        await ask(cluster, node, B)
+        await cluster.ask(node, cluster.request((1,), 1, model_id=C, workload=Workload(2048, 4)))
+        assert loaded(node) == {B, C}
+
+    simulate(cluster_of(90 * MIB), scenario, 1)
+
+
 def test_a_preview_and_a_load_count_on_eviction() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
@@ -186,6 +207,25 @@ def test_an_evicted_model_comes_back_with_its_options_when_it_is_asked() -> None
         assert pools(node) == {}
         await ask(cluster, node, A)
         assert pools(node) == {A: 1024}
+
+    simulate(cluster_of(), scenario, 1)
+
+
+def test_a_forgotten_load_does_not_come_back() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await load(cluster, cluster.nodes[0], A)
+        assert await cluster.nodes[0].serving.planner_client.loads.forget(A)
+        (node,) = await restart_all(cluster)
+        assert pools(node) == {}
+
+    simulate(cluster_of(), scenario, 1)
+
+
+def test_a_load_comes_back_with_a_smaller_pool_if_memory_is_short() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await cluster.nodes[0].serving.planner_client.loads.remember(Place(A, Workload(), Constraints()))
+        (node,) = await restart_all(cluster)
+        assert 0 < pools(node)[A] < Workload().pool_tokens
 
     simulate(cluster_of(), scenario, 1)
 

@@ -13,13 +13,14 @@ from whole_agents import simulate
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom
 from meshinfer.base.units import MIB
-from meshinfer.planning.workload import Workload
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeRunner, FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.placement import Placement
+from meshinfer.wire.messages import Place
 
 MODEL = model_card((8 * MIB,) * 4, kv_elements_per_token=512)
 """32 MiB of weights and 4 KiB of KV cache per token: one node holds it with 2,048 tokens, and not with 4,096."""
@@ -52,6 +53,20 @@ def test_a_pool_grows_on_the_same_runners_and_then_on_more_nodes() -> None:
         assert [each for each in cluster.fabric.runners if each.seat] == [runner]
         assert await answers(cluster, origin, 7000, 3)
         assert len(placement(origin).node_ids) == 2
+
+    simulate(cluster_of(), scenario, 2)
+
+
+def test_a_pool_does_not_grow_onto_a_node_that_the_user_left_out() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        chosen, origin = cluster.nodes
+        client = origin.serving.planner_client
+        await client.load(Place(MODEL.model_id, SMALL_POOL, Constraints(exclude=(origin.node_id,)), is_fixed=True))
+        assert await answers(cluster, origin, 1500, 3)
+        assert await client.growth.usable_context(MODEL.model_id) < 4096
+        with pytest.raises(NoRoom):
+            await answers(cluster, origin, 4096, 3)
+        assert placement(origin).node_ids == (chosen.node_id,)
 
     simulate(cluster_of(), scenario, 2)
 

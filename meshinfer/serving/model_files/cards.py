@@ -79,7 +79,10 @@ class ModelCards:
         newest = next(iter(self._versions(placement.model_id).values()), None)
         if newest is None or placement.model_digest.startswith(newest.digest):
             return False
-        local = self._local(placement.model_id)  # it may be too new to be announced
+        try:
+            local = self._local(placement.model_id)  # it may be too new to be announced
+        except (MeshinferError, OSError):  # a damaged copy is reported when it is used
+            local = None
         return not (local and local.card.digest == placement.model_digest and local.pulled_at_ms >= newest.pulled_at_ms)
 
     def _versions(self, model_id: ModelId) -> dict[NodeId, ModelVersion]:

@@ -54,6 +54,15 @@ class MemoryInUse(NoRoom):
         super().__init__(f"{model_id} needs the memory of {names}, which is in use", do="try again when that is idle")
 
 
+class PinnedInTheWay(NoRoom):
+    """The model fits only without `instances`, which are pinned."""
+
+    def __init__(self, model_id: ModelId, instances: Sequence[Instance]) -> None:
+        self.instances = instances
+        names = ", ".join(sorted({each.placement.model_id for each in instances}))
+        super().__init__(f"{model_id} does not fit beside the pinned {names}", do="unload that, or add a node")
+
+
 class Eviction:
     """Frees memory for this node's requests, and evicts instances whose first stage is here."""
 
@@ -76,19 +85,20 @@ class Eviction:
         """The instances of other models that hold memory, with their epochs."""
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
-    async def victims(self, asks: Sequence[Place]) -> tuple[Place, list[Instance]] | None:
-        """The first of `asks` that fits without some idle instances, and those instances. None if none fits even so.
+    async def victims(self, asks: Sequence[Place], sparing: int | None = None) -> tuple[Place, list[Instance]] | None:
+        """One of `asks` that fits without some idle instances, and those instances. None if none fits even so.
+
+        The first `sparing` of `asks` (by default all) are all good enough: no instance is evicted only for a larger one of them.
 
         Raises:
             MemoryInUse: one fits only without busy instances.
-            NoRoom: one fits only without pinned models.
+            PinnedInTheWay: one fits only without pinned models.
         """
         model_id, smallest = asks[0].model_id, asks[-1]
         others, evictable = self._others(model_id), self.evictable(model_id)
         if not await self._planner.fits(smallest, evictable):
             if len(evictable) < len(others) and await self._planner.fits(smallest, others):
-                pinned = ", ".join(sorted({each.placement.model_id for each in others if each not in evictable}))
-                raise NoRoom(f"{model_id} does not fit beside the pinned {pinned}", do="unload that, or add a node")
+                raise PinnedInTheWay(model_id, [each for each in others if each not in evictable])
             return None
         times = await self._idle_times(evictable)
         in_order = sorted(
@@ -96,9 +106,12 @@ class Eviction:
             key=lambda each: (not times[each.instance_id].is_idle, -times[each.instance_id].seconds, each.sessions),
         )
         idle = [each for each in in_order if times[each.instance_id].is_idle]
-        for ask in asks:
-            if (found := await self._fewest(ask, idle)) is not None:
-                return ask, found
+        for enough in asks[(sparing or len(asks)) - 1 :]:
+            if (found := await self._fewest(enough, idle)) is not None:
+                for ask in asks[: asks.index(enough)]:
+                    if await self._planner.fits(ask, found):
+                        return ask, found
+                return enough, found
         if found := await self._fewest(smallest, in_order):
             raise MemoryInUse(model_id, found, [each for each in found if each not in idle])
         return None
@@ -139,6 +152,12 @@ class Eviction:
                 lambda: gone.isdisjoint((each.instance_id, each.epoch) for each in self._this_node.instances()),
                 POLL_SECONDS,
             )
+
+    async def require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
+        """Raises MemoryInUse if one of `instances` is busy."""
+        times = await self._idle_times(instances)
+        if busy := [each for each in instances if each.instance_id in times and not times[each.instance_id].is_idle]:
+            raise MemoryInUse(for_model, instances, busy)
 
     def _others(self, model_id: ModelId) -> list[Instance]:
         """Instances that hold memory and cannot serve new requests for this model."""

@@ -39,11 +39,11 @@ from meshinfer.base.errors import (
     UnknownModel,
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
-from meshinfer.planning.pool_sizes import context_limit, pool_sizes, usual_context
+from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
-from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
+from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, PinnedInTheWay
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.hand_overs import HandOvers
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
@@ -197,7 +197,15 @@ class PlannerClient:
                 return await self._first_that_fits(asks[:sparing])
             except NoRoom as error:
                 failure = error
-            found = await self.eviction.victims(asks)
+            try:
+                found = await self.eviction.victims(asks, sparing)
+            except PinnedInTheWay as error:
+                if not (rounds_left and (oversized := self.growth.oversized(error.instances))):
+                    raise
+                await self.eviction.require_idle(oversized, model_id)
+                for instance in oversized:
+                    await self.growth.shrink(instance)
+                continue
             if found:
                 await self.eviction.evict(found[1], model_id)
                 with suppress(NoRoom):
@@ -233,10 +241,12 @@ class PlannerClient:
         settings, chosen = self._this_node.settings, self.loads.options_for(model_id)
         if model_id in settings.pinned_models:
             card = (await self._this_node.model_cards.get(model_id)).card
-            usual = Workload(usual_context(card, settings.context_tokens), settings.concurrency)
+            usual = Workload(min(settings.context_tokens, context_limit(card)), settings.concurrency)
             await self._place_for_request(Place(model_id, usual, self._usual_constraints()), 1, is_repair=False)
         elif chosen is not None:
-            await self.place(replace(chosen, least_pool_tokens=1))
+            sizes = [] if chosen.placement else pool_sizes(chosen.workload, 1, chosen.workload.context_tokens)
+            asks = [replace(chosen, workload=each, least_pool_tokens=1) for each in sizes or [chosen.workload]]
+            await self.place_first(asks, False)
 
     def _usual_constraints(self) -> Constraints:
         return Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")

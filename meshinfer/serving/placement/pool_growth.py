@@ -6,7 +6,8 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     2. the same after evicting idle models
     3. a new placement, on any nodes and with other cuts, then the same after evicting
 
-Running sessions are reopened in the new epoch, as after a failover.
+A placement that a user has fixed stays on its nodes. Running sessions are reopened in the new epoch, as after a failover.
+The pool of a pinned model shrinks in the same way when another model needs the memory.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from functools import partial, reduce
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
+from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes, with_pool
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.requests import NotReady
@@ -61,10 +63,12 @@ class PoolGrowth:
         card = (await self._this_node.model_cards.get(model_id)).card
         instances, kept = self._this_node.instances(), self._this_node.pinned() - {model_id}
         freed = [each.instance_id for each in instances if each.placement.model_id not in kept]
+        own = [each.placement for each in instances if each.placement.model_id == model_id and each.state != "broken"]
+        fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
             for node in self._this_node.mesh.topology().nodes
-            if not node.takes_nothing
+            if not node.takes_nothing and (not fixed_on or node.node_id in fixed_on)
         ]
         key = (card.digest, *((each.node_id, each.memory_free_bytes) for each in nodes))
         known_for, longest = self._longest.get(model_id, ((), 0))
@@ -72,9 +76,8 @@ class PoolGrowth:
             chunk_tokens = self._this_node.settings.prefill_chunk_tokens
             longest: int = await self._this_node.in_thread(partial(longest_context, card, nodes, chunk_tokens))
             self._longest[model_id] = key, longest
-        own = (each for each in instances if each.placement.model_id == model_id and each.state != "broken")
         limit = context_limit(card)
-        return min(limit, max([longest, *(each.placement.pool_tokens for each in own)]) or limit)
+        return min(limit, max([longest, *(each.pool_tokens for each in own)]) or limit)
 
     async def grow(self, model_id: ModelId, tokens: int, avoid: frozenset[NodeId], *, is_needed: bool) -> None:
         """Give an instance of the model a pool of at least `tokens`. Does nothing if one has it, or if there is none.
@@ -95,12 +98,30 @@ class PoolGrowth:
             same_seats, anywhere = _asks(running[0].placement, tokens, limit, avoid)
             try:
                 if is_needed:
-                    await self._grown(await self._either(same_seats, anywhere))
+                    await self._resized(await self._either(same_seats, anywhere))
                 elif same_seats:
                     with suppress(NoRoom):
-                        await self._grown(await self._place_first(same_seats, False))
+                        await self._resized(await self._place_first(same_seats, False))
             except Refused as error:
                 raise NotReady(error) from error
+
+    def oversized(self, instances: Sequence[Instance]) -> list[Instance]:
+        """Those of `instances` whose pool is larger than one usual context needs."""
+        return [each for each in instances if self._smallest(each.placement) != each.placement]
+
+    async def shrink(self, instance: Instance) -> None:
+        """Reduce an idle instance's pool to one usual context, on the same seats. Its next long conversation grows it again."""
+        small = replace(self._smallest(instance.placement), channel=DIRECT)
+        workload = Workload(small.context_tokens, small.concurrency, draft=small.draft)
+        ask = Place(small.model_id, workload, Constraints.like(small), small, replaces=True, is_fixed=small.is_fixed)
+        with suppress(NoRoom, Refused):
+            await self._resized(await self._place_first([ask], False))
+
+    def _smallest(self, placement: Placement) -> Placement:
+        workload = Workload(placement.context_tokens, placement.concurrency)
+        tokens = min(self._this_node.settings.context_tokens, placement.pool_tokens)
+        small = with_pool(workload, tokens, placement.context_tokens)
+        return replace(placement, context_tokens=small.context_tokens)
 
     async def _either(self, same_seats: Sequence[Place], anywhere: Sequence[Place]) -> Placed:
         try:
@@ -111,7 +132,7 @@ class PoolGrowth:
             except NoRoom as second:
                 raise first if isinstance(first, MemoryInUse) else second from None
 
-    async def _grown(self, placed: Placed) -> None:
+    async def _resized(self, placed: Placed) -> None:
         log.info("the KV cache of %s holds %d tokens now", placed.placement.model_id, placed.placement.pool_tokens)
         await self._planner.wait_until_in_view(placed)
 
@@ -120,10 +141,13 @@ def _asks(old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId]) -> 
     """Requests for a larger pool on the same seats, and on any nodes; each list with the largest pool first."""
     sizes = pool_sizes(Workload(old.context_tokens, old.concurrency, draft=old.draft), tokens, limit)
     out_of_reach = tuple(sorted(avoid))[:256]
+    constraints = Constraints.like(old)
+    if old.is_fixed:
+        constraints = replace(constraints, nodes=old.node_ids, strategy=old.strategy)
     ask = Place(
         old.model_id,
         Workload(),
-        Constraints.like(old),
+        constraints,
         out_of_reach=out_of_reach,
         replaces=True,
         least_pool_tokens=tokens,

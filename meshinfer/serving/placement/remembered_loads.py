@@ -70,6 +70,13 @@ class RememberedLoads:
         self._changed.set()
         await self._write()
 
+    async def forget(self, model_id: ModelId) -> bool:
+        """Returns whether there was an entry."""
+        if self._loads.pop(model_id, None) is None:
+            return False
+        await self._write()
+        return True
+
     def deleted(self, deletion: Deletion) -> None:
         """Call this for every deletion of an instance."""
         for model_id in {*self._loads, *self._pinned}:
