@@ -190,6 +190,6 @@ def test_repair_reserves_no_more_sessions_than_the_broken_instance_had() -> None
         found = await origin.serving.planner_client.ready_instance(
             SMALL_MODEL.model_id, Workload(128, 4), lambda _: None
         )
-        assert (found.placement.context_tokens, found.placement.concurrency) == (128, 1)
+        assert found.placement.concurrency == 1
 
     simulate(cluster_of_small_model(), scenario, 2)

@@ -84,7 +84,7 @@ def test_newer_epoch_takes_over_memory_of_the_older() -> None:
     wider = placement(512)
     book.lease(key(2), wider, 90 * MIB, now=1.0)  # 60 + 90 would not fit side by side
     effects = book.commit(ref(2, wider), now=1.0)
-    assert effects == [EndRunner(key(1), "epoch 2 took its place"), StartRunner(key(2), wider)]
+    assert effects == [RebindRunner(key(1), key(2), wider)]  # a larger pool needs no new load
     assert [report.epoch for report in book.reports()] == [2]
     assert book.promised_bytes == 90 * MIB
 
@@ -283,16 +283,13 @@ def test_warm_layers_are_freed_when_their_memory_is_needed() -> None:
     assert effects == [EndRunner(key(), "its memory is needed"), StartRunner(other, placement(512))]
 
 
-def test_changed_layers_or_reservation_need_a_new_load() -> None:
-    for changed in (
-        placement(512),
-        Placement(ModelId("tiny"), "d" * 64, 8, "pipeline", "libp2p", 256, 1, (Seat(ME, 0, 8),)),
-    ):
-        book = ledger()
-        ready(book)
-        book.lease(key(2), changed, 60 * MIB, now=2.0)
-        effects = book.commit(ref(2, changed), now=2.0)
-        assert [type(effect) for effect in effects] == [EndRunner, StartRunner]
+def test_changed_layers_need_a_new_load() -> None:
+    changed = Placement(ModelId("tiny"), "d" * 64, 8, "pipeline", "libp2p", 256, 1, (Seat(ME, 0, 8),))
+    book = ledger()
+    ready(book)
+    book.lease(key(2), changed, 60 * MIB, now=2.0)
+    effects = book.commit(ref(2, changed), now=2.0)
+    assert [type(effect) for effect in effects] == [EndRunner, StartRunner]
 
 
 def test_seat_missing_from_the_view_has_a_grace_period() -> None:

@@ -133,14 +133,13 @@ class Sessions:
         error: MeshinferError | None = None
         stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
         total = trio.move_on_after(request.deadline_seconds or math.inf)
-        stall = trio.CancelScope()
+        stall = trio.move_on_after(stall_seconds)
 
         def progressed() -> None:
-            stall.deadline = trio.current_time() + stall_seconds
+            stall.relative_deadline = stall_seconds
 
         try:
             with scope, total, stall:
-                progressed()
                 await Answering(
                     request, events, self._this_node, self._planner, self._channels, self._warm_instances, progressed
                 ).run()
