@@ -440,10 +440,12 @@ def mesh_too_small(
             f" So no split of the layers fits on all nodes: with the best one, {name(topology, worst.node_id)} is "
             f"{format_bytes(worst.shortfall_bytes)} short."
         )
+    can_reserve_less = fitting_context or workload.concurrency > 1
+    setting = "lower --context or --concurrency" if can_reserve_less else "raise --memory where it is set"
     return (
         f"{card.model_id} needs {_parts(memory)} for {workload.concurrency} × {workload.context_tokens} tokens; "
         f"the mesh has {format_bytes(free)} free: {shown}{more}.{why} "
-        f"{_less_context(fitting_context)}Free memory, lower --context or --concurrency, or add a laptop."
+        f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
     )
 
 

@@ -32,7 +32,8 @@ class GenerateRequest:
     grammar: str = ""
     """What the answer has to match, in the form of llguidance (`serving.text.grammar`). Empty: anything."""
     is_open_ended: bool = False
-    """`max_new_tokens` is only what fitted, not what the client asked for: if the pool cannot grow, the answer ends sooner."""
+    """`max_new_tokens` is only what fitted, not what the client asked for: for information only, since any answer
+    ends where its pool cannot grow."""
     shares_caches: bool = True
     """Its prompt may be answered from the caches of earlier requests."""
     client: str = ""

@@ -150,6 +150,16 @@ def test_no_model_is_evicted_only_for_a_larger_pool() -> None:
     simulate(cluster_of(90 * MIB), scenario, 1)
 
 
+def test_a_refusal_counts_the_memory_of_idle_models_as_free() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        await ask(cluster, cluster.nodes[0], A)
+        with pytest.raises(NoRoom, match=r"the mesh has 40\.0 MiB free"):
+            await ask(cluster, cluster.nodes[0], LARGE)
+        assert loaded(cluster.nodes[0]) == {A}
+
+    simulate(cluster_of(), scenario, 1)
+
+
 def test_a_preview_and_a_load_count_on_eviction() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
@@ -199,13 +209,16 @@ def test_a_load_survives_a_restart_until_any_node_unloads_it() -> None:
     simulate(cluster_of(), scenario, 2)
 
 
-def test_an_evicted_model_comes_back_with_its_options_when_it_is_asked() -> None:
+def test_an_evicted_model_comes_back_with_its_options_when_asked_or_restarted() -> None:
     async def scenario(cluster: Cluster) -> None:
         await load(cluster, cluster.nodes[0], A)
         await ask(cluster, cluster.nodes[0], B)
+        await trio.sleep(10)
+        assert loaded(cluster.nodes[0]) == {B}
+        await ask(cluster, cluster.nodes[0], A)
+        assert pools(cluster.nodes[0]) == {A: 1024}
+        await ask(cluster, cluster.nodes[0], B)
         (node,) = await restart_all(cluster)
-        assert pools(node) == {}
-        await ask(cluster, node, A)
         assert pools(node) == {A: 1024}
 
     simulate(cluster_of(), scenario, 1)

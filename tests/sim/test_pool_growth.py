@@ -124,13 +124,13 @@ def test_the_usable_context_is_served_and_no_more() -> None:
     simulate(cluster_of(), scenario, 2)
 
 
-def test_an_open_ended_answer_ends_where_memory_ends() -> None:
+def test_an_answer_ends_where_memory_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         usable = await node.serving.planner_client.growth.usable_context(MODEL.model_id)
         await trio.sleep(0.01)  # a lone node has only just started
         prompt = (1,) * (usable - 5)
-        request = replace(cluster.request(prompt, 1000), is_open_ended=True)
+        request = cluster.request(prompt, 1000)
         assert await cluster.ask(node, request) == exact_answer(prompt, 7, 5)
 
     simulate(cluster_of(), scenario, 1)

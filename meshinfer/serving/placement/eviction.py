@@ -135,6 +135,20 @@ class Eviction:
         models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
         return replace(preview, evicts=models) if preview.plans else preview
 
+    async def shortage(self, ask: Place) -> NoRoom | None:
+        """The error that says how much memory `ask` lacks even after all evictions; None if memory is not the reason."""
+        if ask.placement is not None:
+            return None
+        evicted = self.evictable(ask.model_id)
+        preview = await self._planner.preview(
+            ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=evicted
+        )
+        if preview.plans or not preview.refusals or preview.refusals[0].constraint != "memory":
+            return None
+        return NoRoom(
+            preview.refusals[0].explanation, do="`meshinfer plan MODEL` shows every candidate with its numbers"
+        )
+
     async def evict(self, victims: Sequence[Instance], for_model: ModelId) -> None:
         """Delete `victims`, and wait until this node sees their memory free.
 

@@ -82,6 +82,7 @@ class PlannerClient:
         self._this_node = this_node
         self._local_planner = planner
         self.choice = InstanceChoice(this_node, planner.is_deleted)
+        self.is_deleted = planner.is_deleted
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner)
@@ -213,7 +214,7 @@ class PlannerClient:
                 await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
             # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
             if self.eviction.holders(model_id) == before and not (found and before and rounds_left):
-                raise failure
+                raise failure if found else await self.eviction.shortage(asks[-1]) or failure
         rivals = self.eviction.evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
 

@@ -13,7 +13,7 @@ The pool of a pinned model shrinks in the same way when another model needs the 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial, reduce
@@ -21,6 +21,7 @@ from functools import partial, reduce
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes, with_pool
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
@@ -58,26 +59,31 @@ class PoolGrowth:
     async def usable_context(self, model_id: ModelId) -> int:
         """The longest conversation to which the model's pool can grow, if all unpinned models make way.
 
-        If the model does not fit at all, this is its own limit: a request then gets the planner's refusal, with the numbers.
+        If the model does not fit beside the pinned ones, this is what it would have without them. If it does not fit at all, it
+        is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.
         """
         card = (await self._this_node.model_cards.get(model_id)).card
-        instances, kept = self._this_node.instances(), self._this_node.pinned() - {model_id}
-        freed = [each.instance_id for each in instances if each.placement.model_id not in kept]
-        own = [each.placement for each in instances if each.placement.model_id == model_id and each.state != "broken"]
+        own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
+        longest = await self._longest_beside(self._this_node.pinned() - {model_id}, card, fixed_on)
+        longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), card, fixed_on)
+        return min(longest, context_limit(card)) or context_limit(card)
+
+    async def _longest_beside(self, kept: Collection[ModelId], card: ModelCard, only_on: Collection[NodeId]) -> int:
+        """The longest context in the memory that the `kept` models leave."""
+        freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
             for node in self._this_node.mesh.topology().nodes
-            if not node.takes_nothing and (not fixed_on or node.node_id in fixed_on)
+            if not node.takes_nothing and (not only_on or node.node_id in only_on)
         ]
         key = (card.digest, *((each.node_id, each.memory_free_bytes) for each in nodes))
-        known_for, longest = self._longest.get(model_id, ((), 0))
+        known_for, longest = self._longest.get(card.model_id, ((), 0))
         if known_for != key:
             chunk_tokens = self._this_node.settings.prefill_chunk_tokens
             longest: int = await self._this_node.in_thread(partial(longest_context, card, nodes, chunk_tokens))
-            self._longest[model_id] = key, longest
-        limit = context_limit(card)
-        return min(limit, max([longest, *(each.pool_tokens for each in own)]) or limit)
+            self._longest[card.model_id] = key, longest
+        return longest
 
     async def grow(self, model_id: ModelId, tokens: int, avoid: frozenset[NodeId], *, is_needed: bool) -> None:
         """Give an instance of the model a pool of at least `tokens`. Does nothing if one has it, or if there is none.

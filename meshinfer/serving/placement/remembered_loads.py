@@ -2,12 +2,12 @@
 
     event                               the entry in `loads.json`
     ──────────────────────────────────  ────────────────────────────────────────────────────────────────
-    `meshinfer load`                    is written: the model with its options, wanted in memory
-    evicted, or idle for `keep_alive`   keeps the options for the model's next request; no longer wanted
+    `meshinfer load`                    is written: the model with its options
+    evicted, or idle for `keep_alive`   stays, for the model's next request and the next start
     `meshinfer unload`, on any node     is deleted
 
-A wanted model without an instance is placed when the mesh has changed since the last try: its nodes may start in any order.
-Pinned models are wanted from the start.
+From the start, pinned models are *wanted*, then the remembered ones, the latest first. A wanted model without an instance is
+placed when the mesh has changed since the last try: its nodes may start in any order. An evicted one is no longer wanted.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Hashable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import msgspec
 import trio
@@ -41,37 +41,35 @@ REPLICAS = 16
 """Deletions name an instance, not its model. They are recognised for this many instances of a model."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Load:
-    ask: Place
-    is_wanted: bool = True
-
-
 class RememberedLoads:
     """The loads of this node's user; `run` restores them."""
 
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node = this_node
         self._path = this_node.settings.home / FILE_NAME
-        self._loads = {each.ask.model_id: each for each in self._read()}
-        self._pinned = set(this_node.settings.pinned_models)
-        """Pinned models that the user has not unloaded since the start."""
+        self._loads = {ask.model_id: ask for ask in self._read()}
+        """The latest last."""
+        self._pinned = this_node.settings.pinned_models
+        self._wanted = dict.fromkeys([*self._pinned, *reversed(self._loads)])
+        """An ordered set."""
         self._changed = trio.Event()
         self._unsaved = trio.Event()
         self._writing = trio.Lock()
 
     def options_for(self, model_id: ModelId) -> Place | None:
         """How the user has loaded this model."""
-        load = self._loads.get(model_id)
-        return load.ask if load else None
+        return self._loads.get(model_id)
 
     async def remember(self, ask: Place) -> None:
-        self._loads[ask.model_id] = _Load(replace(ask, replaces=False))
+        self._loads.pop(ask.model_id, None)
+        self._loads[ask.model_id] = replace(ask, replaces=False)
+        self._wanted[ask.model_id] = None
         self._changed.set()
         await self._write()
 
     async def forget(self, model_id: ModelId) -> bool:
         """Returns whether there was an entry."""
+        self._wanted.pop(model_id, None)
         if self._loads.pop(model_id, None) is None:
             return False
         await self._write()
@@ -79,7 +77,7 @@ class RememberedLoads:
 
     def deleted(self, deletion: Deletion) -> None:
         """Call this for every deletion of an instance."""
-        for model_id in {*self._loads, *self._pinned}:
+        for model_id in {*self._loads, *self._wanted}:
             if deletion.instance_id not in (instance_id_for(model_id, replica) for replica in range(REPLICAS)):
                 continue
             # The model stays wanted if another instance serves it, or if a pull has replaced this one's weights.
@@ -88,11 +86,8 @@ class RememberedLoads:
                 for each in self._serving(model_id)
             ):
                 continue
-            if not deletion.is_automatic:
-                self._pinned.discard(model_id)
-            if load := self._loads.pop(model_id, None):
-                if deletion.is_automatic:
-                    self._loads[model_id] = replace(load, is_wanted=False)
+            self._wanted.pop(model_id, None)
+            if not deletion.is_automatic and self._loads.pop(model_id, None):
                 self._unsaved.set()
 
     async def run(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
@@ -110,12 +105,12 @@ class RememberedLoads:
         missing_since: dict[ModelId, float] = {}
         tried_with: dict[ModelId, Hashable] = {}
         while True:
-            if not self._wanted():
+            if not self._wanted:
                 self._changed = trio.Event()
                 await self._changed.wait()
             now, due_at = trio.current_time(), math.inf
-            missing_since = {each: missing_since.get(each, now) for each in self._wanted() if not self._serving(each)}
-            for model_id in self._wanted():
+            missing_since = {each: missing_since.get(each, now) for each in self._wanted if not self._serving(each)}
+            for model_id in self._wanted:
                 if any(each.state == "ready" for each in self._serving(model_id)):
                     tried_with.pop(model_id, None)
             for model_id, since in missing_since.items():
@@ -138,13 +133,9 @@ class RememberedLoads:
         except MemoryInUse:
             return False
         except MeshinferError as error:
-            log.info("%s is not loaded yet: %s", model_id, error)
+            level = logging.WARNING if model_id in self._pinned else logging.INFO
+            log.log(level, "%s cannot be loaded yet: %s", model_id, error)
         return True
-
-    def _wanted(self) -> list[ModelId]:
-        """Pinned models first."""
-        loaded = (model_id for model_id, load in self._loads.items() if load.is_wanted)
-        return list(dict.fromkeys([*sorted(self._pinned), *loaded]))
 
     def _serving(self, model_id: ModelId) -> list[Instance]:
         return self._this_node.instances_of(model_id)
@@ -157,9 +148,9 @@ class RememberedLoads:
             for card in self._this_node.mesh.topology().nodes
         )
 
-    def _read(self) -> list[_Load]:
+    def _read(self) -> list[Place]:
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=list[_Load])
+            return msgspec.json.decode(self._path.read_bytes(), type=list[Place])
         except FileNotFoundError:
             return []
         except (OSError, msgspec.MsgspecError) as error:

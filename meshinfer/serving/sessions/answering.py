@@ -112,8 +112,10 @@ class Answering:
                 text = "request %s was interrupted after %d tokens and will continue: %s"
                 log.info(text, self.request.session_id, len(attempts.log.emitted), what)
                 told = what
-            is_planned = pause.phase == "repairing" and instance is not None and self._is_resized(instance)
-            self.events.send_nowait(Waiting("placing" if is_planned else pause.phase, 0.0))
+            if pause.phase != "repairing" or instance is None:
+                self.events.send_nowait(Waiting(pause.phase, 0.0))
+            elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
+                self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
             await trio.sleep(pause.seconds)
             with trio.move_on_after(pause.news_seconds):
                 await watch.changed()
@@ -130,9 +132,9 @@ class Answering:
         )
 
     async def _end_at_pool_end(self) -> bool:
-        """End an answer without a limit of its own whose pool cannot grow. False for other answers."""
+        """End an answer whose pool is full and cannot grow, as at the end of its context. False for other answers."""
         last = self.attempts.log.instance
-        if last is None or not (self.attempts.is_at_pool_end and self.request.is_open_ended):
+        if last is None or not self.attempts.is_at_pool_end:
             return False
         if not any(map(self.this_node.is_usable, self.this_node.instances_of(self.request.model_id))):
             return False

@@ -130,7 +130,7 @@ class Attempts:
             case NoRoom() | UnknownModel() if self.is_interrupted or self.is_at_pool_end:
                 self._no_room_since = min(self._no_room_since, now)
                 if now < self._no_room_since + NO_ROOM_SECONDS:
-                    return Pause("repairing" if self.is_interrupted else "queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+                    return Pause("queued" if self.is_at_pool_end else "repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
             case QueueFull() if self.is_interrupted or self.is_at_pool_end:  # the client may have read a part
                 return Pause("queued", KEEP_ALIVE_SECONDS)
             case PeerLost():
