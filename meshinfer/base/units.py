@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 
@@ -85,20 +86,33 @@ def parse_rate(text: str) -> float:
     return float(match[1]) * 1000 ** " kmg".index(match[2].lower() or " ") / (8 if is_bits else 1)
 
 
-_DURATION = re.compile(r"\s*([0-9]{1,9}(?:\.[0-9]{1,9})?)\s*(s|m|min|h|d)?\s*", re.IGNORECASE | re.ASCII)
-_DURATION_SECONDS = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
+_NUMBER = r"[0-9]{1,9}(?:\.[0-9]{1,9})?"
+_DURATION_PART = re.compile(rf"({_NUMBER})\s*(ms|s|min|m|h|d)\s*", re.ASCII)
+_DURATION = re.compile(rf"(?:{_DURATION_PART.pattern}){{1,5}}", re.ASCII)
+_DURATION_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
 def parse_duration(text: str) -> float:
-    """Seconds in `text`: `90`, `90s`, `30m`, `1.5h`, `2d`.
+    """Seconds in `text`: `90`, `90s`, `30m`, `1.5h`, `1h30m`, `2d`.
 
     Raises:
         BadInput: it is none.
     """
-    found = _DURATION.fullmatch(text)
-    if found is None:
-        raise BadInput(f"duration {text[:64]!r}", expected="a number with a unit, such as 90s, 30m or 2h")
-    return float(found[1]) * _DURATION_SECONDS[(found[2] or "").lower()]
+    plain = text.strip().lower()
+    if re.fullmatch(_NUMBER, plain):
+        return float(plain)
+    if not _DURATION.fullmatch(plain):
+        raise BadInput(f"duration {text[:64]!r}", expected="a number with a unit, such as 90s, 30m or 1h30m")
+    return sum(float(number) * _DURATION_SECONDS[unit] for number, unit in _DURATION_PART.findall(plain))
+
+
+def parse_time_limit(text: str) -> float:
+    """Like `parse_duration`, but infinite for `never` and, as in Ollama, for a negative duration such as `-1`."""
+    plain = text.strip().lower()
+    if plain == "never":
+        return math.inf
+    seconds = parse_duration(plain.removeprefix("-"))
+    return math.inf if seconds and plain.startswith("-") else seconds
 
 
 def format_bytes(count: float) -> str:

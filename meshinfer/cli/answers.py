@@ -9,6 +9,7 @@ first to the last token, so they do not include loading the model and processing
 from __future__ import annotations
 
 import json
+import math
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -75,7 +76,10 @@ class Answer:
         return (self.completion_tokens - 1) / elapsed if elapsed > 0 and self.completion_tokens > 1 else 0.0
 
     def footer(self) -> str:
-        parts = [f"{self.completion_tokens} tokens", f"first after {format_seconds(self.ttft_seconds)}"]
+        parts = [
+            f"{self.completion_tokens} token{'' if self.completion_tokens == 1 else 's'}",
+            f"first after {format_seconds(self.ttft_seconds)}",
+        ]
         if self.tokens_per_second:
             parts.append(f"then {self.tokens_per_second:.1f} tokens/s")
         if self.finish_reason == "length":
@@ -109,6 +113,8 @@ class Dials:
     """The model is known to have no chat template."""
     options: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
     """Further fields of the request, such as `top_p`."""
+    keep_alive_seconds: float | None = None
+    """How long the model stays loaded after an answer. None: as its nodes' settings say."""
 
     def body(self, messages: list[Message]) -> dict[str, Any]:
         return self._body({"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "auto"})
@@ -141,6 +147,15 @@ def reserve(dials: Dials, context: int | None, concurrency: int | None) -> None:
         return  # replacing it would end those answers, and its cache grows on demand
     wish = {"model_id": dials.model, "context": context, "concurrency": concurrency}
     post(dials.url, dials.api_key, "/instance", {**wish, "replace": True} if running else wish)
+
+
+def keep_loaded(dials: Dials) -> None:
+    """Tell the mesh when to unload the idle model, if the user has chosen that. Only Ollama's API has a field for it."""
+    from meshinfer.cli.agent_client import post
+
+    if (seconds := dials.keep_alive_seconds) is not None:
+        wish = {"model": dials.model, "keep_alive": -1 if seconds == math.inf else seconds, "stream": False}
+        post(dials.url, dials.api_key, "/api/generate", wish)
 
 
 class Page:
@@ -213,6 +228,15 @@ def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
     Raises:
         MeshinferError: the agent reported an error, or the connection to it failed.
     """
+    answer = _answer_or_continuation(dials, messages, page)
+    try:
+        keep_loaded(dials)
+    except MeshinferError as error:  # the answer is complete, and must not be lost
+        page.tell(f"--keepalive was not applied: {error}")
+    return answer
+
+
+def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -> Answer:
     if not dials.continues:
         try:
             return _stream_answer(dials, "/v1/chat/completions", dials.body(messages), page)

@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -18,6 +21,7 @@ from meshinfer.cli.answers import (
     Message,
     Page,
     ask_model,
+    keep_loaded,
     reserve,
     show_answer,
     terminal_page,
@@ -34,6 +38,7 @@ from meshinfer.cli.options import (
     ModelArgument,
     VerboseOption,
     model_or_path,
+    time_limit,
 )
 from meshinfer.cli.piped_text import whole_question
 from meshinfer.cli.terminal import print_json
@@ -60,6 +65,20 @@ _Temperature = Annotated[
     ),
 ]
 _Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same answer.")]
+_Format = Annotated[
+    str | None,
+    typer.Option("--format", metavar="json|SCHEMA", help="Answer in JSON: any object, or one that fits a JSON schema."),
+]
+_KeepAlive = Annotated[
+    float | None,
+    typer.Option(
+        "--keepalive",
+        "--keep-alive",
+        parser=time_limit,
+        metavar="DURATION",
+        help="Unload the model after this time without requests, such as 5m. 0: after the answer. -1: no limit.",
+    ),
+]
 
 
 def chat(
@@ -76,11 +95,15 @@ def chat(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
+    answer_format: _Format = None,
+    keep_alive: _KeepAlive = None,
 ) -> None:
     """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
+    options = _format_options(answer_format)
     url = agent_url(api, home)
     question = whole_question(prompt or [])
     dials = Dials(url, api_key, mesh_model(url, api_key, model), max_tokens, temperature, seed)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
     if context is not None or concurrency is not None:
         reserve(dials, context, concurrency)
     _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
@@ -108,20 +131,39 @@ def run(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
+    answer_format: _Format = None,
+    keep_alive: _KeepAlive = None,
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
     from meshinfer.cli.providing import preload, provide_agent, provide_model
 
+    options = _format_options(answer_format)
     only_loads = prompt == [""]  # as in Ollama
     question = None if only_loads else whole_question(prompt or [])
     url = provide_agent(api, home, api_key)
     dials = Dials(url, api_key, provide_model(model, url, api_key, home), max_tokens, temperature, seed)
+    dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
     if context is not None or concurrency is not None:
         reserve(dials, context, concurrency)
     if question is None:
         preload(dials)
+        if only_loads or keep_alive:  # 0 waits for the first answer
+            keep_loaded(dials)
     if not only_loads:
         _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+
+
+def _format_options(answer_format: str | None) -> dict[str, Any]:
+    """The fields of a request for `--format`."""
+    if not answer_format:
+        return {}
+    if answer_format.lower() == "json":
+        return {"response_format": {"type": "json_object"}}
+    with suppress(ValueError, RecursionError):
+        schema = json.loads(answer_format)
+        if answer_format.lstrip().startswith("{"):
+            return {"response_format": {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}}
+    raise typer.BadParameter("expected json, or the text of a JSON schema", param_hint="--format")
 
 
 def _talk(

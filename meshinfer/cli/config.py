@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,9 +16,28 @@ from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
+from meshinfer.cli.pins import models_to_pin
 from meshinfer.cli.plain_help import App
-from meshinfer.cli.settings import SECRETS, descriptions, field_named, format_value, kinds, parse_value, shown_name
-from meshinfer.cli.settings_file import FILE_NAME, VARIABLES, Chosen, chosen_values, forget, settings_of, store
+from meshinfer.cli.settings import (
+    SECRETS,
+    descriptions,
+    field_named,
+    format_value,
+    kinds,
+    memory_shortage,
+    parse_value,
+    shown_name,
+)
+from meshinfer.cli.settings_file import (
+    FILE_NAME,
+    VARIABLES,
+    Chosen,
+    chosen_values,
+    forget,
+    settings_of,
+    store,
+    written_text,
+)
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.config import Settings
 
@@ -25,6 +46,14 @@ from meshinfer.config import Settings
 app = App(rich_markup_mode="markdown")
 
 _HIDDEN = "********"
+_ZERO_MEANS = {
+    "memory_limit_bytes": "automatic",
+    "keep_alive_seconds": "never unload",
+    "leave_at_battery_percent": "never",
+    "request_deadline_seconds": "no limit",
+    "listen_port": "any free port",
+    "api_port": "any free port",
+}
 
 
 def _setting_names(incomplete: str) -> list[str]:
@@ -59,9 +88,8 @@ def list_settings(context: typer.Context, home: HomeOption = None, as_json: Json
         value, source = _effective(field, chosen)
         summary = about.get(field, "").replace("`", "").partition(". ")[0].rstrip(".")
         style = "bold" if field in chosen else ""
-        table.add_row(
-            shown_name(field), printable(_text(field, value)) or "-", source, Text(summary, "dim"), style=style
-        )
+        shown = printable(_explained(place, field, value)) or "-"
+        table.add_row(shown_name(field), shown, source, Text(summary, "dim"), style=style)
     out.print(table, crop=False)
     hint = f"File: {place / FILE_NAME}. To change a setting: `meshinfer config set NAME VALUE`"
     err.print(with_home(hint, place), style="dim", soft_wrap=True)
@@ -70,11 +98,12 @@ def list_settings(context: typer.Context, home: HomeOption = None, as_json: Json
 @app.command()
 def get(context: typer.Context, name: _Name, home: HomeOption = None, as_json: JsonOption = False) -> None:
     """Print the value of one setting. Secrets are not printed."""
-    field, chosen = field_named(name), chosen_values(_place(context, home))
+    place = _place(context, home)
+    field, chosen = field_named(name), chosen_values(place)
     if as_json:
         print_json(_facts(field, chosen, descriptions()))
     else:
-        out.print(_text(field, _effective(field, chosen).value), soft_wrap=True)
+        out.print(_as_written(place, field, _effective(field, chosen).value), soft_wrap=True)
 
 
 @app.command("set", context_settings={"ignore_unknown_options": True})
@@ -98,11 +127,15 @@ def set_value(
     if not words and field not in SECRETS:
         raise BadInput(f"{name} needs a value", do=f"write `meshinfer config set {name} VALUE`")
     text = " ".join(words) if words else _secret(name)
+    if field == "pinned_models":
+        text = " ".join(models_to_pin(place, re.findall(r"[^,\s]+", text)))
     value = parse_value(field, text)
+    if field == "memory_limit_bytes":
+        _check_memory(place, value)
     if isinstance(value, Path) and value.exists() and value.is_dir() != field.endswith("_dir"):
         raise BadInput(f"{value} is not a {'directory' if field.endswith('_dir') else 'file'}")
     store(place, field, _for_file(field, value, text))
-    err.print(f"{shown_name(field)} = {_text(field, value)}", soft_wrap=True)
+    err.print(f"{shown_name(field)} = {_explained(place, field, value)}", soft_wrap=True)
     _print_notes(place, field)
 
 
@@ -139,6 +172,29 @@ def _text(field: str, value: Any) -> str:
     return _HIDDEN if field in SECRETS and value else format_value(field, value)
 
 
+def _has_unit(field: str) -> bool:
+    return "_bytes" in field or field.endswith("_seconds")
+
+
+def _as_written(home: Path, field: str, value: Any) -> str:
+    """An amount keeps the unit that the user gave: `50%` is not the size that it amounts to."""
+    return (written_text(home, field) if _has_unit(field) else None) or _text(field, value)
+
+
+def _explained(home: Path, field: str, value: Any) -> str:
+    text = _as_written(home, field, value)
+    return f"{text} ({_ZERO_MEANS[field]})" if not value and field in _ZERO_MEANS and text != "never" else text
+
+
+def _check_memory(home: Path, limit_bytes: int) -> None:
+    """Only new values are checked: an agent still starts with a smaller one from the file."""
+    overhead_bytes = Settings(home=home).runner_overhead_bytes
+    with suppress(BadInput):  # the new value may correct the file's mistake
+        overhead_bytes = settings_of(home).runner_overhead_bytes
+    if shortage := memory_shortage(limit_bytes, overhead_bytes):
+        raise BadInput(shortage, expected="more, such as 4GiB or 50%, or 0 for automatic")
+
+
 def _facts(field: str, chosen: dict[str, Chosen], about: dict[str, str]) -> dict[str, Any]:
     value, source = _effective(field, chosen)
     plain = _text(field, value) if isinstance(value, str | Path) else value
@@ -149,7 +205,7 @@ def _for_file(field: str, value: Any, text: str) -> object:
     """What to write: an amount keeps the unit that the user gave."""
     if isinstance(value, tuple):
         return list[str](value)
-    if "_bytes" in field or field.endswith("_seconds"):
+    if _has_unit(field):
         return int(text) if text.strip().isdecimal() else text.strip()
     return format_value(field, value) if value is None or isinstance(value, Path) else value
 

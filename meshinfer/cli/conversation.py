@@ -14,13 +14,15 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from pydantic import ValidationError
 
+from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
-from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.base.files import write_atomically
 from meshinfer.cli.answers import Dials, Message, reserve, show_answer, terminal_page
-from meshinfer.cli.asked_agent import mesh_model_ids
-from meshinfer.cli.inventory import print_model
+from meshinfer.cli.asked_agent import mesh_model_ids, usable_context
+from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import model_among
 from meshinfer.cli.options import home_or_default
@@ -34,6 +36,7 @@ HELP = (
     ("/set verbose, quiet", "Show or hide the speed of answers"),
     ("/set history, nohistory", "Store what you type for later conversations, or not"),
     ("/show info, parameters, system", "Show the model, the parameters or the system prompt"),
+    ("/show template", "Show the model's chat template"),
     ("/list", "List the mesh's models and the saved conversations"),
     ("/model MODEL", "Continue this conversation with another model"),
     ("/save NAME", "Save this conversation"),
@@ -45,11 +48,22 @@ HELP = (
     ("Ctrl-C", "Stop an answer"),
 )
 PARAMETERS: Mapping[str, type] = {
-    **dict.fromkeys(("max_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
-    **dict.fromkeys(
-        ("temperature", "top_p", "min_p", "repeat_penalty", "presence_penalty", "frequency_penalty"), float
-    ),
-    "stop": list,
+    **dict.fromkeys(("max_tokens", "min_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
+    **dict.fromkeys(("temperature", "top_p", "min_p", "typical_p", "top_n_sigma"), float),
+    **dict.fromkeys(("repeat_penalty", "presence_penalty", "frequency_penalty"), float),
+    **dict.fromkeys(("xtc_probability", "xtc_threshold", "dry_multiplier", "dry_base"), float),
+    **dict.fromkeys(("dry_allowed_length", "dry_penalty_last_n"), int),
+    **dict.fromkeys(("dry_sequence_breakers", "stop"), list),
+    "ignore_eos": bool,
+    "logit_bias": dict,
+}
+_OTHER_NAMES = {"num_predict": "max_tokens", "context": "num_ctx", "repetition_penalty": "repeat_penalty"}
+_KINDS: Mapping[type, str] = {
+    int: "a whole number",
+    float: "a number",
+    list: "words, in quotes if they have spaces",
+    bool: "true or false",
+    dict: 'JSON such as {"42": -100}',
 }
 _SWITCHES: Mapping[str, tuple[str, Any]] = {
     "think": ("enable_thinking", True),
@@ -147,7 +161,7 @@ class Conversation:
             case ["/set", "format"]:
                 return ["json"]
             case ["/show"]:
-                return ["info", "parameters", "system"]
+                return ["info", "parameters", "system", "template"]
             case ["/model" | "/load" | "/save" as name]:
                 models: list[str] = []
                 with suppress(MeshinferError):
@@ -208,17 +222,26 @@ class Conversation:
         _say(f"Set {switch}.")
 
     def _set_parameter(self, name: str, text: str) -> None:
-        name = {"num_predict": "max_tokens", "context": "num_ctx", "repetition_penalty": "repeat_penalty"}.get(
-            name, name
-        )
+        name = _OTHER_NAMES.get(name) or (name if name in PARAMETERS else SYNONYMS.get(name, name))
         value = _parameter_value(name, text)
         if name == "num_ctx":
-            reserve(self.dials, value, None)
+            text = self._reserve(value) if value else ""
         elif name in {"max_tokens", "temperature", "seed"}:
             self.dials = replace(self.dials, **{name: value})
         else:
             self._set_option("repetition_penalty" if name == "repeat_penalty" else name, value)
         _say(f"Reset {name}." if value is None else f"Set {name} to {text}.")
+
+    def _reserve(self, tokens: int) -> str:
+        """Reserve KV cache for this context, or, as Ollama does, for the longest one possible. Says which."""
+        dials = self.dials
+        possible = min(tokens, usable_context(dials.url, dials.api_key, dials.model) or tokens)
+        try:
+            reserve(dials, possible, 1)
+        except (BadInput, NoRoom) as error:
+            said = re.sub(r"--context(,? or --concurrency)?", "num_ctx", str(error))
+            raise BadInput(said.rstrip(".")) from error
+        return str(tokens) if possible == tokens else f"{possible}, the longest context of {dials.model} on this mesh"
 
     def _set_option(self, name: str, value: Any) -> None:
         options = {**self.dials.options, name: value}
@@ -234,11 +257,13 @@ class Conversation:
             for name, value in {**values, **dials.options}.items():
                 table.add_row(f"  {name}", "default" if value is None else json.dumps(value, ensure_ascii=False))
             out.print(table, crop=False)
+        elif what == "template":
+            print_field(dials.url, dials.api_key, dials.model, "template")
         elif what == "system":
             texts = [each["content"] for each in self.messages if each["role"] == "system"]
             out.print(printable("\n".join(texts)) or "There is no system prompt.", soft_wrap=True)
         else:
-            raise BadInput(f"cannot show {what!r}", expected="info, parameters or system")
+            raise BadInput(f"cannot show {what!r}", expected="info, parameters, system or template")
 
     def _list(self, _: str) -> None:
         for name in (*self._models(), *(f"{name} (saved conversation)" for name in self._saved_names())):
@@ -280,10 +305,8 @@ class Conversation:
             raise BadInput(f"{path} is not a saved conversation: {error}") from error
         if not all({"role", "content"} <= each.keys() for each in saved.messages):
             raise BadInput(f"{path} has a message without a role or content")
-        url, api_key = self.dials.url, self.dials.api_key
-        self.dials = Dials(
-            url, api_key, saved.model, saved.max_tokens, saved.temperature, saved.seed, options=saved.options
-        )
+        parameters = {name: getattr(saved, name) for name in ("model", "max_tokens", "temperature", "seed", "options")}
+        self.dials = replace(self.dials, continues=False, **parameters)
         self.messages = saved.messages
         _say(f"Continuing {name} with {saved.model}, after {len(saved.messages)} messages.")
 
@@ -302,15 +325,20 @@ def _parameter_value(name: str, text: str) -> Any:
     if not text or (name == "max_tokens" and text in {"-1", "-2"}):  # Ollama's values for no limit
         return None
     least = {"max_tokens": 1, "num_ctx": 1, "temperature": 0}.get(name, -math.inf)
-    with suppress(ValueError, OverflowError):
-        if kind is list:
-            return shlex.split(text)
-        if math.isfinite(value := kind(text)) and value >= least:
+    expected = f"{_KINDS[kind]} of at least {least}" if least >= 0 else _KINDS[kind]
+    try:
+        value: Any = (
+            shlex.split(text) if kind is list else json.loads(text.lower()) if kind in {bool, dict} else kind(text)
+        )
+        if type(value) is kind and (not isinstance(value, int | float) or least <= value < math.inf):
+            # A value that the API refuses would make every later message fail.
+            _ = SamplingOptions.model_validate({SYNONYMS.get(name, name): value}).sampling
             return value
-    expected = (
-        "words, in quotes if they have spaces" if kind is list else "a whole number" if kind is int else "a number"
-    )
-    raise BadInput(f"{name} cannot be {text!r}", expected=f"{expected} of at least {least}" if least >= 0 else expected)
+    except ValidationError as error:
+        expected = error.errors()[0]["msg"].replace("Input should be", "a value")
+    except (ValueError, RecursionError):
+        pass
+    raise BadInput(f"{name} cannot be {text!r}", expected=expected)
 
 
 def _first_word(text: str) -> tuple[str, str]:

@@ -82,7 +82,10 @@ def ps(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """List the loaded models, with their memory and the layers on each node."""
+    """List the loaded models, with their memory and the layers on each node.
+
+    SIZE is the reserved memory, which `meshinfer stop` frees: weights, the whole KV cache, and the runners.
+    """
     from meshinfer.cli.agent_client import get
 
     url, instances = _instances(api, home, api_key) or ("", [])
@@ -101,15 +104,16 @@ def ps(
     )
     table = Table(*headings, right=("SIZE", "CONTEXT", "KV CACHE"))
     nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
+    pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
     for each in instances:
         hosts = [nodes[seat["node_id"]] for seat in each["seats"] if seat["node_id"] in nodes]
         table.add_row(
             each["model_id"],
-            format_bytes(sum(seat.get("resident_bytes", 0) for seat in each["seats"])),
+            format_bytes(sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])),
             printable(", ".join(dict.fromkeys(host["accelerator"] for host in hosts))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
             str(cache_tokens(each["placement"])),
-            _state(each),
+            _state(each) + (", pinned" if each["model_id"] in pinned else ""),
             route(each, nodes),
             *([each["instance_id"]] if verbose else []),
         )
@@ -143,17 +147,37 @@ def show(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
+    template: Annotated[bool, typer.Option("--template", help="Print only the chat template.")] = False,
+    parameters: Annotated[bool, typer.Option("--parameters", help="Print only the parameters.")] = False,
+    modelfile: Annotated[bool, typer.Option("--modelfile", help="Print only the Modelfile.")] = False,
 ) -> None:
     """Show a model's architecture, size, context and capabilities. Starts the agent in the background if none runs."""
     from meshinfer.cli.agent_client import post
     from meshinfer.cli.providing import provide_agent
 
+    asked = {"template": template, "parameters": parameters, "modelfile": modelfile, "json": as_json}
+    chosen = [name for name, is_asked in asked.items() if is_asked]
+    if len(chosen) > 1:
+        raise typer.BadParameter(f"give only one of --{', --'.join(chosen)}")
     url = provide_agent(api, home, api_key)
     model = mesh_model(url, api_key, model)
     if as_json:
         print_json(post(url, api_key, "/api/show", {"model": model}))
+    elif chosen:
+        print_field(url, api_key, model, chosen[0])
     else:
         print_model(url, api_key, model)
+
+
+def print_field(url: str, api_key: str, model: str, field: str) -> None:
+    """Print one text of `/api/show`. A pipe gets it unchanged."""
+    from meshinfer.cli.agent_client import post
+
+    text: str = post(url, api_key, "/api/show", {"model": model}).get(field, "")
+    if not text:
+        err.print(f"{model} has no {field}.")
+        return
+    out.file.write((printable(text) if out.is_terminal else text).removesuffix("\n") + "\n")
 
 
 def print_model(url: str, api_key: str, model: str) -> None:

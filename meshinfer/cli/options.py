@@ -15,9 +15,10 @@ import typer
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.base.units import parse_duration, parse_memory
+from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
 from meshinfer.cli.completion import mesh_models
 from meshinfer.cli.details import show_details
+from meshinfer.cli.settings import seconds_or_zero
 from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.config import default_home
 
@@ -59,6 +60,8 @@ memory_text = reads(_memory_text, "SIZE")
 
 
 duration = reads(parse_duration, "DURATION")
+time_limit = reads(parse_time_limit, "DURATION")
+time_setting = reads(seconds_or_zero, "DURATION")
 
 
 def _origin(text: str) -> str:

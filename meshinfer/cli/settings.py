@@ -16,7 +16,7 @@ from types import UnionType
 from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import format_bytes, parse_bytes, parse_duration, parse_memory
+from meshinfer.base.units import format_bytes, parse_bytes, parse_memory, parse_time_limit
 from meshinfer.config import Settings
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -160,6 +160,19 @@ def format_value(field: str, value: Any) -> str:
     return "" if value is None else f"{value:.10g}" if isinstance(value, float) else str(value)
 
 
+def seconds_or_zero(text: str) -> float:
+    """A time limit as settings hold it: 0 means never. Raises BadInput if `text` is none."""
+    seconds = parse_time_limit(text)
+    return 0.0 if seconds == math.inf else seconds
+
+
+def memory_shortage(limit_bytes: int, overhead_bytes: int) -> str:
+    """Why no layer fits into this memory limit, or ""."""
+    if not 0 < limit_bytes <= overhead_bytes:
+        return ""
+    return f"{format_bytes(limit_bytes)} of memory holds no layer: a runner alone needs {format_bytes(overhead_bytes)}"
+
+
 def _text(field: str, given: object) -> str:
     if not isinstance(given, str | int | float):
         raise _wrong(field, str(given), "a single number, text, true or false")
@@ -186,7 +199,7 @@ def _number(field: str, kind: Any, text: str) -> float:
         elif "_bytes" in field:
             value = parse_bytes(text)
         elif field.endswith("_seconds"):
-            value = 0.0 if text.lower() == "never" else parse_duration(text)
+            value = seconds_or_zero(text)
         elif text.endswith("%") and field in {"memory_reserve", "leave_at_battery_percent"}:
             value = float(text[:-1]) / (100 if field == "memory_reserve" else 1)
         elif field.endswith("_tokens") and text[-1:].lower() == "k":

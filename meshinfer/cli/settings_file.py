@@ -88,6 +88,14 @@ def stored_api_key(home: Path) -> str:
     return ""
 
 
+def written_text(home: Path, field: str) -> str | None:
+    """A setting as it is written in the file, if it is there as text."""
+    return next(
+        (given for name, given in _entries(home / FILE_NAME).items() if _means(name, field) and isinstance(given, str)),
+        None,
+    )
+
+
 def store(home: Path, field: str, value: object) -> None:
     """Write one setting. Comments and the other lines stay as they are.
 

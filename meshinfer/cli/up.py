@@ -27,21 +27,21 @@ from rich.table import Table
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, only_error_in
-from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import home_option, with_home
 from meshinfer.cli.membership import print_invitation
 from meshinfer.cli.options import (
     HomeOption,
-    duration,
     host_name,
     memory_text,
     model_name,
     peer_addresses,
+    time_setting,
     web_origin,
 )
-from meshinfer.cli.settings import with_values
+from meshinfer.cli.pins import models_to_pin
+from meshinfer.cli.settings import memory_shortage, with_values
 from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.config import Settings
@@ -256,11 +256,11 @@ def up(
         float | None,
         typer.Option(
             "--keep-alive",
-            parser=duration,
+            parser=time_setting,
             metavar="DURATION",
             show_default="never",
             rich_help_panel=_MACHINE,
-            help="Unload models that this node helps to serve after this time without requests, such as 30m.",
+            help="Unload models that this node helps to serve after this time without requests, such as 30m. 0 or -1: never.",
         ),
     ] = None,
     pin: Annotated[
@@ -347,7 +347,7 @@ def up(
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
         "keep_alive_seconds": keep_alive,
-        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *_stored_names(home, pin or ())])),
+        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *models_to_pin(home, pin or ())])),
     }
     given = {field: value for field, value in options.items() if value is not None}
     settings = with_values(dataclasses.replace(stored, **given), [] if memory is None else [f"memory={memory}"])
@@ -359,6 +359,8 @@ def up(
         settings = with_values(settings, assignments or ())
     except BadInput as error:
         raise typer.BadParameter(str(error), param_hint="--set") from error
+    if shortage := memory_shortage(settings.memory_limit_bytes, settings.runner_overhead_bytes):
+        err.print(f"{shortage}. This node only passes requests on.", style="yellow", soft_wrap=True)
     _take_home(settings, pin or ())
     _log_to_stderr(verbose, settings.home, for_people=not as_json and not verbose)
     steps = Steps()
@@ -366,17 +368,6 @@ def up(
         _run(settings, steps, as_json=as_json, with_stdin=with_stdin)
     finally:
         steps.stop()
-
-
-def _stored_names(home: Path | None, names: Sequence[str]) -> list[ModelId]:
-    """The ids of these models. A part of a name selects among those of this node: the mesh's are not known yet."""
-    if not names:
-        return []
-    from meshinfer.cli.model_choice import id_or_name, model_among
-    from meshinfer.cli.models import store_of
-
-    held = [each.model_id for each in store_of(home).held()]
-    return [parse_model_id(model_among(id_or_name(name), held)) for name in names]
 
 
 def _take_home(settings: Settings, pinned: Sequence[str]) -> None:

@@ -281,3 +281,16 @@ def test_options_survive_news_that_arrive_while_they_are_typed(
         _ask(page, "hello")
         expect(page.get_by_role("article").last.get_by_text("tokens/s")).to_be_visible()
         assert node.backend.requests[0].sampling.temperature == 0.05
+
+
+def test_a_message_that_only_lacks_memory_offers_another_laptop(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    node.backend.context_tokens = 512
+    with open_page(node) as page:
+        _ask(page, "x" * 2000)
+        alert = page.get_by_role("alert")
+        expect(alert).to_contain_text("The mesh has too little memory for a message this long.")
+        expect(alert.get_by_role("link", name="Add a laptop")).to_be_visible()
+        expect(alert.get_by_role("button", name="Shorten the message")).to_be_visible()

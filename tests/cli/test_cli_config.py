@@ -11,9 +11,12 @@ from typer.testing import CliRunner
 from meshinfer.base.errors import BadInput
 from meshinfer.cli import up as cli_up
 from meshinfer.cli.app import app
+from meshinfer.cli.models import store_of
 from meshinfer.cli.settings import descriptions, format_value, kinds, parse_value
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
+from meshinfer.models.pull import pull
+from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
 from meshinfer.transport.home_lock import note_api, one_agent
 
 
@@ -99,6 +102,7 @@ def test_files_of_any_editor_are_read_and_changed(home: Path, encoding: str):
     [
         (["memroy", "1GiB"], "Expected: memory"),
         (["memory", "8"], "8GiB"),
+        (["memory", "10MiB"], "holds no layer"),
         (["api_port", "70000"], "0 to 65535"),
         (["context", "-1"], "at least 1"),
         (["api_host", "0.0.0.0:80"], "without a port"),
@@ -161,3 +165,34 @@ def test_every_setting_is_described_and_accepts_its_shown_default(field: str):
 
     assert descriptions()[field]
     assert parse_value(field, format_value(field, default)) == default
+
+
+@pytest.mark.parametrize(("name", "text"), [("memory", "50%"), ("memory", "8GB"), ("keep_alive", "1h30m")])
+def test_amounts_are_shown_as_they_were_written(home: Path, name: str, text: str):
+    assert config("set", name, text).stderr == f"{name} = {text}\n"
+    assert config("get", name).stdout == f"{text}\n"
+    assert text in config().stdout.splitlines()[1]
+
+
+def test_special_values_are_explained(home: Path, monkeypatch: pytest.MonkeyPatch):
+    assert "0 (automatic)" in config().stdout
+    assert config("set", "keep_alive", "-1").stderr == "keep_alive = -1 (never unload)\n"
+    assert (
+        settings_of(home).keep_alive_seconds == started_with(monkeypatch, "--keep-alive", "-1").keep_alive_seconds == 0
+    )
+
+
+def test_a_stored_memory_limit_below_the_minimum_still_starts(home: Path, monkeypatch: pytest.MonkeyPatch):
+    (home / "settings.toml").write_text('memory = "10MiB"')
+
+    assert started_with(monkeypatch).memory_limit_bytes == 10 * 2**20
+
+
+def test_a_part_of_a_name_pins_the_stored_model(home: Path):
+    write_tiny_model(home / "Tiny-Instruct")
+    model = pull(str(home / "Tiny-Instruct"), store_of(home), lambda _: None, describe=describe_tiny).card.model_id
+
+    result = config("set", "pinned_models", "Instruct", "other")
+
+    assert settings_of(home).pinned_models == (model, "other")
+    assert [line.split()[0] for line in result.stderr.splitlines() if "matches no model" in line] == ["other"]

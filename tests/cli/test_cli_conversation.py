@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 from scripted_agent import ScriptedAgent
 
-from meshinfer.cli.answers import Dials, Page
-from meshinfer.cli.conversation import Conversation
+from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
+from meshinfer.cli.answers import Answer, Dials, Page
+from meshinfer.cli.conversation import PARAMETERS, Conversation
 from meshinfer.cli.line_editor import PrivateHistory
 
 CHAT = "/v1/chat/completions"
@@ -142,3 +143,33 @@ def test_terminal_input_is_edited_pasted_and_recalled(agent: ScriptedAgent, tmp_
         os.close(theirs)
 
     assert [body["messages"][-1]["content"] for body in requests(agent)] == list(typed)
+
+
+def test_every_sampler_of_the_api_can_be_set_within_its_range(talk: Conversation, agent: ScriptedAgent):
+    assert {SYNONYMS.get(name, name) for name in PARAMETERS} >= SamplingOptions.model_fields.keys()
+    settings = ("dry_multiplier 0.8", "typ_p 0.9", "typical_p 7", "ignore_eos True", 'logit_bias {"4": -9}')
+
+    body, _ = said(talk, agent, *(f"/set parameter {each}" for each in settings), "one")
+
+    assert [body[name] for name in ("dry_multiplier", "typical_p", "ignore_eos", "logit_bias")] == [
+        0.8,
+        0.9,
+        True,
+        {"4": -9},
+    ]
+
+
+def test_num_ctx_is_limited_to_the_usable_context(
+    talk: Conversation, agent: ScriptedAgent, capsys: pytest.CaptureFixture[str]
+):
+    agent.says("/models", {"models": [{"model_id": "tiny", "context_length": 8192}]})
+    agent.says("/instance", {"instances": []})
+
+    talk.handle("/set parameter num_ctx 99999")
+
+    assert agent.asked[-1][1]["context"] == 8192
+    assert "Set num_ctx to 8192, the longest" in capsys.readouterr().err
+
+
+def test_one_token_is_singular():
+    assert Answer(completion_tokens=1).footer().startswith("1 token ·")

@@ -114,3 +114,31 @@ def test_rm_needs_consent_for_a_part_of_a_name(tmp_path: Path):
     assert "`meshinfer rm pocket-a-tuned" in meshinfer("rm", "pocket-a").stderr
     assert meshinfer("rm", "tuned", "--yes").exit_code == 0
     assert not [row for row in json.loads(meshinfer("list", "--json").stdout) if row["where"] == ["this node"]]
+
+
+def test_ps_marks_pinned_models_and_shows_what_stop_frees(mesh: ScriptedAgent):
+    (loaded,) = json.loads(mesh.answers["/instance"][1])["instances"]
+    loaded["seats"][1]["promised_bytes"] = 3 * 2**20
+    mesh.says("/instance", {"instances": [loaded]})
+    mesh.says("/topology", {"nodes": {"a": {"name": "ada", "accelerator": "CPU", "pinned": ["tiny-2"]}}})
+
+    assert "tiny-2 3.0 MiB CPU 8192 1024 ready, pinned" in " ".join(command(mesh, "ps").stdout.split())
+
+
+def test_show_prints_the_template_unchanged(mesh: ScriptedAgent):
+    template = "[bold]\t{{ message }}" * 30 + "\n"
+    mesh.says("/api/show", {"template": template})
+
+    assert command(mesh, "show", "tiny", "--template").stdout == template
+
+
+@pytest.mark.parametrize(("typed", "seconds"), [("5m", 300), ("0", 0), ("-1", -1)])
+def test_run_takes_the_options_of_ollama(mesh: ScriptedAgent, typed: str, seconds: int):
+    mesh.streams("/v1/chat/completions", {"choices": [{"delta": {"content": "{}"}, "finish_reason": "stop"}]})
+    mesh.says("/api/generate", {"done": True})
+
+    assert command(mesh, "run", "tiny", "Hi", "--format", "json", "--keepalive", typed).stdout == "{}\n"
+
+    (_, question), (_, wish) = mesh.asked[-2:]
+    assert (question["response_format"], wish["keep_alive"]) == ({"type": "json_object"}, seconds)
+    assert command(mesh, "run", "tiny", "Hi", "--format", "yaml").exit_code == 2

@@ -20,6 +20,7 @@ from meshinfer.base.units import (
     parse_duration,
     parse_memory,
     parse_rate,
+    parse_time_limit,
 )
 
 
@@ -160,13 +161,21 @@ def test_waits_are_rounded(seconds: float, text: str):
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"), [("90", 90), ("90s", 90), (" 1.5 h", 5400), ("30m", 1800), ("2D", 172800)]
+    ("text", "seconds"),
+    [("90", 90), ("90s", 90), (" 1.5 h", 5400), ("30m", 1800), ("2D", 172800), ("1h30m", 5400), ("2min 500ms", 120.5)],
 )
 def test_durations_are_parsed(text: str, seconds: float):
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "-1", "5 weeks", "m", "1e9h"])
+@pytest.mark.parametrize("text", ["", "-1", "5 weeks", "m", "1e9h", "1h30"])
 def test_other_durations_are_refused(text: str):
     with pytest.raises(BadInput, match="30m"):
         parse_duration(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"), [("-1", "inf"), ("-1m", "inf"), ("Never", "inf"), ("0", "0"), ("1m", "60")]
+)
+def test_negative_time_limits_mean_never(text: str, seconds: str):
+    assert parse_time_limit(text) == float(seconds)

@@ -14,6 +14,7 @@ const KNOWN = {
   no_room: [(model) => `The mesh has too little free memory for ${model}.`, ADD_NODE],
   no_disk: [(model) => `The disk is too full for ${model}.`, { label: "Choose models to delete", href: "#/models" }],
   context_length_exceeded: [(model) => `This message is too long for ${model}.`, SEE_MODELS],
+  no_room_for_context: [() => "The mesh has too little memory for a message this long.", ADD_NODE],
   body_too_large: [() => "This conversation is too large to send.", { label: "Start a new chat", href: "#/chat" }],
   no_chat_template: [(model) => `${model} only continues texts and cannot chat.`, SEE_MODELS],
   corrupt_model: [(model) => `The files of ${model} are damaged.`, SEE_MODELS],
@@ -28,7 +29,13 @@ const KNOWN = {
 };
 const INTERNAL_WORDS = /(?<!\S)(seat|epoch|instance|lease|runner)s?(?![\w/-])/;
 
+/** Whether a message is within the model's own limit, but beyond the usable context (api/generation.py). */
+function lacksMemoryForContext({ code, message }) {
+  return code === "context_length_exceeded" && /the model allows \d+ tokens/.test(message);
+}
+
 function known({ code, message }) {
+  if (lacksMemoryForContext({ code, message })) return KNOWN.no_room_for_context;
   return KNOWN[code === "no_room" && /\bdisk\b/.test(message) ? "no_disk" : code] ?? [];
 }
 
@@ -60,6 +67,7 @@ export function Problem({ error, model, sentence, fix, retry, role = "alert", ch
   return html`<div class="problem" role=${role}>
     <${Icon} name="warning" />
     <p>${sentence || words ? shown : said(shown)}</p>
+    ${fix && lacksMemoryForContext(error) && html`<${Fix} ...${ADD_NODE} />`}
     ${chosen && html`<${Fix} ...${chosen} />`}
     ${(hasMore || children) && html`<details><summary>Details</summary>${hasMore && html`<p>${said(message)}</p>`}${children}</details>`}
   </div>`;
