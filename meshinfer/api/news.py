@@ -20,6 +20,7 @@ class _Seen:
     state: str
     """`loading`, `ready` or `broken`."""
     nodes: tuple[NodeId, ...]
+    pool_tokens: int
 
 
 LOST_SECONDS = 5.0
@@ -79,8 +80,12 @@ class News:
             if (now is None or now.state == "broken") and any(node in self._silent_since for node in last.nodes):
                 self._instances[key] = last  # nothing is told before its node is lost
         for key, now in self._instances.items():
-            if now != known.get(key):
+            last = known.get(key)
+            if last is None or (now.state, now.nodes) != (last.state, last.nodes):
                 yield _sentence(now, names, _reason(found[key], names))
+            elif now.state == "ready" and now.pool_tokens != last.pool_tokens:
+                change = "grew" if now.pool_tokens > last.pool_tokens else "shrank"
+                yield f"The KV cache of {now.model} {change} to {now.pool_tokens} tokens."
         for key, last in known.items():
             if key not in self._instances:
                 gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
@@ -94,10 +99,13 @@ class News:
 def _seen(instance: Instance, known: _Seen | None) -> _Seen:
     state = "loading" if instance.state == "placing" else instance.state
     nodes = tuple(dict.fromkeys(instance.placement.node_ids))
-    # A seat that is being replaced may be missing for a moment: that is no news about a model that runs.
-    if instance.state == "placing" and known is not None and known.nodes == nodes and known.state == "ready":
-        state = "ready"
-    return _Seen(instance.placement.model_id, state, nodes)
+    pool_tokens = instance.placement.pool_tokens
+    if known is not None and known.nodes == nodes and known.state == "ready":
+        is_resizing = state == "loading" and pool_tokens != known.pool_tokens  # told when it is done
+        # A seat that is being replaced may be missing for a moment: that is no news about a model that runs.
+        if instance.state == "placing" or is_resizing:
+            return known
+    return _Seen(instance.placement.model_id, state, nodes, pool_tokens)
 
 
 def _reason(instance: Instance, names: Mapping[NodeId, str]) -> str:

@@ -181,4 +181,5 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "speeds": {measured.kind: measured.speed.to_json() for measured in card.speeds},
         "transfers": [asdict(transfer) for transfer in card.transfers],
         "disk_free_bytes": card.disk_free_bytes,
+        "pinned": list(card.pinned),
     }

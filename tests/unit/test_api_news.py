@@ -93,3 +93,16 @@ def test_nodes_with_the_same_name_are_told_apart(tell):
     others = [replace(card("ben"), node_id=NodeId(f"{count}-anna-{count}"), name="anna") for count in (1, 2)]
 
     assert tell(card("anna"), *others) == ["anna (…1-anna-1) joined.", "anna (…2-anna-2) joined."]
+
+
+def test_a_larger_pool_is_not_told_as_loading(tell):
+    larger = replace(PLACED, context_tokens=2048)
+
+    def grown(state: str) -> list[NodeCard]:
+        cards = [card(name, state, epoch=2, placement_id=larger.placement_id) for name in ("anna", "ben")]
+        return [replace(each, placements=(larger,)) for each in cards]
+
+    tell(card("anna", "ready"), card("ben", "ready"))
+
+    assert tell(*grown("loading")) == []
+    assert tell(*grown("ready")) == ["The KV cache of tiny grew to 2048 tokens."]
