@@ -217,11 +217,11 @@ def together(origin: TimedOrigin, sessions: int) -> float:
 
 
 def wait_for_prompt(origin: TimedOrigin, sessions: int) -> tuple[float, float]:
-    """(longest time between two tokens of other sessions while a long prompt is read, time of one chunk alone)."""
+    """(longest time between two tokens of other sessions while a long prompt is read, time of a full chunk's tokens alone)."""
     alone = origin.open(session([5] * (CHUNK_TOKENS + 1), 1, shares_caches=False))
     began = time.monotonic()
     origin.ids(alone)
-    chunk_seconds = origin.times(alone, Prefilled)[0] - began
+    chunk_seconds = origin.times(alone, Prefilled)[-1] - began
     others = [origin.open(session([7 + n] * PROMPT_TOKENS, 400, guesses=False)) for n in range(sessions - 1)]
     for record in others:
         origin.next_token(record)
