@@ -1,0 +1,28 @@
+"""A home directory made by the second release (e20d5b3) opens unchanged: it has GGUF blocks, and layers from another node."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import httpx
+
+from meshinfer.testing.agent_process import agent
+
+DATA = Path(__file__).parent / "data"
+EXPECTED = json.loads((DATA / "second_release.json").read_text(encoding="utf-8"))
+
+
+def test_identity_peers_and_models_are_kept(tmp_path: Path) -> None:
+    home = shutil.copytree(DATA / "home_of_second_release", tmp_path / "home")
+    for path in home.iterdir():  # git does not keep these modes
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    with agent(home, "--loopback", "--no-discovery", "--memory", "700MiB") as opened:
+        assert (opened.started["node_id"], opened.started["mesh_id"]) == (EXPECTED["node_id"], EXPECTED["mesh_id"])
+        for model, text in EXPECTED["completions"].items():
+            body = {"model": model, "prompt": "hello", "temperature": 0, "max_tokens": 12}
+            response = httpx.post(f"{opened.url}/v1/completions", json=body, timeout=200)
+            assert response.status_code == 200, response.text
+            assert response.json()["choices"][0]["text"] == text
+    assert EXPECTED["peer"] in (home / "address-book.json").read_text(encoding="utf-8")
