@@ -4,7 +4,7 @@ A parser in C keeps Python's global lock until it returns: 32 MiB take it 20 ms 
 small values. Meanwhile no other thread runs. Here structure is read in Python, which lets other threads run every few
 milliseconds, and only texts in C, in pieces. That is slower by a factor of 5 to 10.
 
-The results and the rules are those of `pydantic_core.from_json`: at most 200 levels, no NaN. But a lone surrogate becomes
+Results and rules match `pydantic_core.from_json`: at most 200 levels, no NaN. But a lone surrogate becomes
 U+FFFD: JavaScript and Java make one whenever they cut a text in the middle of an emoji.
 """
 

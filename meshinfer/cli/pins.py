@@ -15,7 +15,7 @@ from meshinfer.cli.terminal import err
 
 
 def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
-    """The ids of these models. A part of a name selects among those of this node: the mesh's are not known yet.
+    """The ids of these models. A partial name matches only this node's models, since the mesh is not known yet.
 
     Prints a warning for each unknown name. It is kept, because another node may have that model.
 

@@ -282,7 +282,7 @@ class MicroBatches:
         return self.decode(ready[0]) if ready else None
 
     def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize) -> Forward:
-        """One token for each sequence of a micro-batch that is `ready`; with guesses, `most_tokens` at most."""
+        """The decode step of a `ready` micro-batch. With draft tokens, a sequence has at most `most_tokens`."""
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at = self._next_pass()
         guess: Sequence[int] = ()

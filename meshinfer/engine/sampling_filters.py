@@ -61,7 +61,7 @@ def with_dry_penalty(settings: Sampling, seen: Sequence[int], row: Row) -> Row:
 def weigh(settings: Sampling, index: int, row: Row, weights: Row) -> None:
     """Write each token's probability relative to the likeliest one into `weights`; 0 for excluded tokens.
 
-    At temperature 0 the probabilities are those of temperature 1. `index` is that of the token in its response.
+    Greedy sampling uses the probabilities at temperature 1. `index` is the token's position in its response.
     """
     with np.errstate(over="ignore"):  # at a temperature near 0 the quotient may be minus infinity, which is right
         np.exp((row - row.max()) / np.float32(max(settings.temperature or 1, 1e-30)), out=weights)

@@ -101,7 +101,7 @@ class DialPlan:
         return frozenset(self._addresses)
 
     def addresses(self, nodes: Collection[NodeId]) -> list[str]:
-        """The known addresses of `nodes`, those of the most recently learnt node first."""
+        """The known addresses of `nodes`. The most recently learnt node comes first."""
         return [address for node in reversed(self._addresses) if node in nodes for address in self._addresses[node]]
 
     def unreached_seeds(self, connected: Collection[NodeId]) -> list[str]:

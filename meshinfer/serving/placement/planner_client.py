@@ -64,7 +64,7 @@ PLACE_TIMEOUT_SECONDS = 10.0
 """Timeout for a planner's answer. It covers fetching a model card from a peer and leasing a few candidates, each
 bounded by the call timeout. If the planner dies, the call ends sooner."""
 EVICTION_ROUNDS = 3
-"""How often a placement is tried while other models take or free memory at the same time. Then the request claims it."""
+"""Tries to place a model while others take or free memory. After the last, the request waits for the other models."""
 LOAD_WAIT_SECONDS = 20.0
 """How long an explicit load waits for busy models. Unlike a request, it shows no progress meanwhile."""
 ASKS_AT_ONCE = 4
@@ -110,7 +110,7 @@ class PlannerClient:
             workload: what a new instance should reserve.
             waiting: called with the progress while this waits.
             avoid: nodes that the instance should not use.
-            tokens: the pool that the request needs. A new instance has it; of running ones, one that has it is preferred.
+            tokens: the pool size that the request needs. A new instance has it. A running one that has it is preferred.
             begun: what an answer that has begun requires. An instance that meets it is preferred.
             warm: the instance that has read the beginning of the prompt. It is preferred unless it is full.
 
@@ -160,9 +160,9 @@ class PlannerClient:
         return instance
 
     async def _place_for_request(self, ask: Place, tokens: int, *, is_repair: bool) -> Placed:
-        """Place a model with the options with which the user has loaded it, or else with any pool that holds `tokens`.
+        """Place a model with the options of its last load, or else with any pool that holds `tokens`.
 
-        Any instance will do that another origin has had placed meanwhile: its pool can grow.
+        An instance that another origin has placed meanwhile also satisfies the request, because its pool can grow.
         """
         ask = replace(ask, least_pool_tokens=1)
         if not is_repair and (chosen := self.loads.options_for(ask.model_id)):
@@ -213,8 +213,11 @@ class PlannerClient:
                     return await self.place(found[0])
                 await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
             # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
-            if self.eviction.holders(model_id) == before and not (found and before and rounds_left):
-                raise failure if found else await self.eviction.shortage(asks[-1]) or failure
+            may_evict_elsewhere = found and before and rounds_left
+            if self.eviction.holders(model_id) != before or may_evict_elsewhere:
+                continue
+            shortage = None if found else await self.eviction.shortage(asks[-1])
+            raise shortage or failure
         rivals = self.eviction.evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
 

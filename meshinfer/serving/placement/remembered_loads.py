@@ -48,7 +48,7 @@ class RememberedLoads:
         self._this_node = this_node
         self._path = this_node.settings.home / FILE_NAME
         self._loads = {ask.model_id: ask for ask in self._read()}
-        """The latest last."""
+        """In the order of their loads."""
         self._pinned = this_node.settings.pinned_models
         self._wanted = dict.fromkeys([*self._pinned, *reversed(self._loads)])
         """An ordered set."""

@@ -157,10 +157,9 @@ class Answering:
     async def _ready_instance(self, avoid: frozenset[NodeId]) -> Instance:
         """An instance on which the request can continue, perhaps after its pool has grown."""
         request, attempts, digest = self.request, self.attempts, self.attempts.log.model_digest
-        workload = attempts.reservation(trio.current_time())
         return await self.planner.ready_instance(
             request.model_id,
-            workload,
+            request.workload,
             self._waiting,
             avoid,
             attempts.least_tokens,

@@ -100,7 +100,7 @@ class Attempts:
         return min(self.tokens, self.least_tokens + HEADROOM_TOKENS)
 
     def reservation(self, now: float) -> Workload:
-        """What the next attempt reserves if it has to have the model placed and memory is not short."""
+        """The request's workload. Only programs for earlier releases call this; `planner_client` tries smaller pools."""
         del now
         return self._request.workload
 

@@ -54,6 +54,7 @@ handshake."""
 IDLE_SECONDS = 60.0
 """Unused channels are closed after this time; opening them takes about ten milliseconds."""
 _REPORTS_BUFFERED = 64
+"""Progress reports are dropped while a session has this many unread records. Raising it only buffers stale reports."""
 
 ReceivedRecord = tuple[NodeId, SessionRecord]
 """A record, and the node whose runner sent it."""
