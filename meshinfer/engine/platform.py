@@ -3,6 +3,7 @@
 `prepare_process` must run before anything else imports MLX:
 - Linux on a CPU: it loads the CPU kernels before MLX (`engine.cpu`).
 - CPU: it disables `mx.compile`, which calls g++ at run time and is slower (21 instead of 14 ms per token).
+  It stays on if the GPU path is selected (`uses_gpu_path`).
 - CPU: activations are float32. Without the kernels parameters are converted to float32, too: a 4-bit model with
   bfloat16 scales runs 7 times slower there, with float16 scales 40 times.
 - Importing mlx-lm would lower the process's limit of open files permanently (to 4096); this is prevented.
@@ -15,6 +16,7 @@ The device is the one that MLX reports.
 from __future__ import annotations
 
 import importlib
+import os
 import resource
 import sys
 import time
@@ -92,6 +94,17 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
 _prepared: list[Platform] = []
 
 
+def uses_gpu_path() -> bool:
+    """Whether steps are submitted ahead and sampled in the graph: on a GPU, or on a CPU with MESHINFER_GPU_PATH=on.
+
+    On a CPU that is slower, and serves to test the path. Call `prepare_process` first.
+    """
+    import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
+
+    is_selected = os.environ.get("MESHINFER_GPU_PATH", "").lower() in ("on", "1", "true", "yes")
+    return is_selected or mx.default_device().type != mx.DeviceType.cpu
+
+
 def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
     import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
 
@@ -101,7 +114,7 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
         _import_mlx_lm()
     on_cpu = mx.default_device().type == mx.DeviceType.cpu
-    if on_cpu:
+    if not uses_gpu_path():
         mx.disable_compile()
     info: dict[str, Any] = dict(mx.device_info())
     name = str(info.get("device_name") or info.get("architecture") or mx.default_device())
