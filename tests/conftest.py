@@ -1,9 +1,13 @@
-"""Settings for all tests: no deadline per hypothesis example, cheap garbage collections, and libp2p can be imported."""
+"""Settings for all tests: repeatable sampling, no deadline per hypothesis example, cheap garbage collections, libp2p."""
 
 import gc
+import random
+from functools import partial
 
+import pytest
 from hypothesis import settings
 
+from meshinfer.api import inference
 from meshinfer.transport.vendored import find_libp2p
 
 find_libp2p()
@@ -17,3 +21,11 @@ def pytest_collection_finish() -> None:
     """Exclude imported modules from garbage collection, because the engine's tests collect after every test."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def repeatable_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests without a seed get the same seeds in every run. A random text may hold a marker or a stop string."""
+    monkeypatch.setattr(
+        inference, "Generation", partial(inference.Generation, random_bits=random.Random(0).getrandbits)
+    )

@@ -155,7 +155,8 @@ async def test_early_errors_have_their_status(
 
 
 async def test_failure_in_mid_stream_raises_the_clients_own_exception(tmp_path: Path):
-    backend = FakeBackend(tmp_path, script=Script(fail=PeerLost("a node left"), fail_after_tokens=3))
+    script = Script(answer="1234", fail=PeerLost("a node left"), fail_after_tokens=3)
+    backend = FakeBackend(tmp_path, script=script)
     texts: list[str] = []
 
     def chat(client: ollama.Client) -> None:
@@ -164,7 +165,7 @@ async def test_failure_in_mid_stream_raises_the_clients_own_exception(tmp_path: 
     async with running(tmp_path, backend=backend) as server:
         with pytest.raises(ollama.ResponseError, match="a node left"):
             await ask(server, chat)
-    assert len(texts) == 3
+    assert texts == ["1", "2", "3"]
 
 
 async def test_no_room_is_a_503(tmp_path: Path):
