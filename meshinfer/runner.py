@@ -49,6 +49,7 @@ from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.wire.runner_control import (
     AgentMessage,
+    ConnectionTaken,
     DialChannel,
     ExpectChannel,
     FilesStored,
@@ -192,6 +193,7 @@ class _AgentMessages:
                 case TakeConnection():
                     if connection := self._agent.take_connection():
                         self._channels.take(connection)
+                    self._agent.send(ConnectionTaken())
 
 
 def _import_engine() -> None:

@@ -222,9 +222,18 @@ class RunnerFailed:
     do: Annotated[str, sized(0, 512)] = ""
 
 
-RunnerMessage = Listening | Loading | Loaded | Linked | Heartbeat | ChannelLost | LinkSample | RunnerFailed
+@dataclass(frozen=True, slots=True)
+class ConnectionTaken:
+    """Acknowledges the oldest open `TakeConnection`: the agent may close its copy of the socket."""
+
+
+RunnerMessage = (
+    ConnectionTaken | Listening | Loading | Loaded | Linked | Heartbeat | ChannelLost | LinkSample | RunnerFailed
+)
 
 AGENT_MESSAGES = Registry(
     LoadSeat, FilesStored, ExpectChannel, DialChannel, Rebind, OriginGone, StopRunner, TakeConnection
 )
-RUNNER_MESSAGES = Registry(Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed)
+RUNNER_MESSAGES = Registry(
+    Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken
+)

@@ -26,6 +26,7 @@ from meshinfer.wire.runner_control import (
     AGENT_MESSAGES,
     RUNNER_MESSAGES,
     AgentMessage,
+    ConnectionTaken,
     Listening,
     RunnerMessage,
     StopRunner,
@@ -75,7 +76,7 @@ class Runner(Protocol):
         ...
 
     async def take_over(self, connection: socket.socket) -> None:
-        """Pass on a connection that arrived at the agent's port. Raises as `send`."""
+        """Pass on a connection that arrived at the agent's port, and wait until the runner has it. Raises as `send`."""
         ...
 
     async def listen(self, heard: Callable[[RunnerMessage], Awaitable[None]]) -> str:
@@ -104,6 +105,8 @@ class RunnerProcess:
         self._listening: Listening | None = None
         self._heard = trio.Event()
         self._started_at = trio.current_time()
+        self._passed: deque[trio.Event] = deque()
+        """One for each connection that was sent and is not acknowledged yet, oldest first."""
 
     @classmethod
     async def start(cls) -> RunnerProcess:
@@ -149,17 +152,30 @@ class RunnerProcess:
     async def take_over(self, connection: socket.socket) -> None:
         body = AGENT_MESSAGES.encode(TakeConnection())
         data = struct.pack(">I", len(body)) + body
+        taken = trio.Event()
         with connection:
             descriptor = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", connection.fileno()))]
             async with self._send_lock:
-                sent = await self._stream.socket.sendmsg([data], descriptor)
+                self._passed.append(taken)  # first: the acknowledgement can be read before this task continues
+                try:
+                    sent = await self._stream.socket.sendmsg([data], descriptor)
+                except BaseException:
+                    with contextlib.suppress(ValueError):  # `stop` has removed it
+                        self._passed.remove(taken)
+                    raise
                 await self._stream.send_all(data[sent:])
+            # macOS takes a socket that only a message refers to for garbage, and discards what it receives.
+            await taken.wait()
 
     async def listen(self, heard: Callable[[RunnerMessage], Awaitable[None]]) -> str:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._collect_stderr)
             try:
                 while (message := await self._receive()) is not None:
+                    if isinstance(message, ConnectionTaken):
+                        if self._passed:
+                            self._passed.popleft().set()
+                        continue
                     if isinstance(message, Listening):
                         self._listening = message
                         self._heard.set()
@@ -191,6 +207,8 @@ class RunnerProcess:
                     self.pid,
                 )
             await self._stream.aclose()
+            while self._passed:
+                self._passed.popleft().set()
 
     async def _receive(self) -> RunnerMessage | None:
         header = await self._receive_exactly(4)
