@@ -25,6 +25,7 @@ from meshinfer.api.guard import is_loopback
 from meshinfer.api.recent_warnings import RecentWarnings
 from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.allocator import map_large_blocks
+from meshinfer.base.files import raise_open_files_limit
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
@@ -141,6 +142,7 @@ async def run_agent(
     name = settings.name or socket.gethostname().partition(".")[0]
     begin_ticks()
     map_large_blocks()
+    raise_open_files_limit()
     sys.setswitchinterval(SWITCH_SECONDS)
     warnings = RecentWarnings()
     with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:

@@ -1,4 +1,4 @@
-"""Atomic, durable file writes.
+"""Atomic, durable file writes, and the limit of open files.
 
 The content goes to a temporary file, is synced to disk and moved into place in one step. Then the directory is
 synced, so that the name survives a power failure too. A crash leaves either the previous state or the new file.
@@ -10,11 +10,25 @@ import ctypes
 import errno
 import fcntl
 import os
+import resource
 import stat
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+
+OPEN_FILES = 10240
+"""OPEN_MAX of macOS, the most that all its versions grant. It starts processes with 256, Linux with 1,024."""
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit of this process and its later children. Each connection and each weight file counts towards it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES if hard == resource.RLIM_INFINITY else min(OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(ValueError, OSError):  # an administrator has lowered kern.maxfilesperproc
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> bool:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import signal
 import sys
 
+from meshinfer.base.files import raise_open_files_limit
 from meshinfer.cli.app import app
 from meshinfer.cli.interrupts import repeat_lost_interrupts
 from meshinfer.cli.terminal import use_any_encoding
@@ -26,6 +27,7 @@ from meshinfer.cli.terminal import use_any_encoding
 def main() -> None:
     """The `meshinfer` command."""
     use_any_encoding()
+    raise_open_files_limit()
     repeat_lost_interrupts()
     try:
         app(prog_name="meshinfer")

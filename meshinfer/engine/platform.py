@@ -27,6 +27,7 @@ from types import ModuleType
 from typing import Any
 
 from meshinfer.base.allocator import map_large_blocks
+from meshinfer.base.files import raise_open_files_limit
 from meshinfer.engine.cpu.library import KernelStatus, use_kernels
 
 
@@ -129,7 +130,8 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
 
 
 def _import_mlx_lm() -> None:
-    """Import mlx-lm, but keep RLIMIT_NOFILE: it would set (2048, 4096), and a hard limit cannot be raised again."""
+    """Import mlx-lm, with our limit of open files: it would set (2048, 4096), and a hard limit cannot be raised again."""
+    raise_open_files_limit()
     set_limit = resource.setrlimit
     resource.setrlimit = _leave_limits
     try:
