@@ -27,13 +27,22 @@ CALM_SHARE = 0.25
 CALM_TASKS = 400
 """Number of tasks up to which an agent counts as idle. A client takes four, and each other node about ten."""
 _NEVER = 2**31 - 1
+_FULL = 2
 
 
 async def collect_when_calm() -> None:
     """Replace Python's own schedule until cancelled."""
     usual = gc.get_threshold()
     gc.set_threshold(NEW_OBJECTS, _NEVER, _NEVER)
-    computed = 0.0
+    computed, collections = 0.0, 0
+
+    def count(phase: str, info: dict[str, int]) -> None:
+        """Count collections since the last full one. `gc.get_count` does not in the incremental collector of Python 3.14."""
+        nonlocal collections
+        if phase == "stop":
+            collections = 0 if info["generation"] == _FULL else collections + 1
+
+    gc.callbacks.append(count)
     try:
         while True:
             await sleep_to_tick(LOOK_SECONDS)
@@ -42,7 +51,8 @@ async def collect_when_calm() -> None:
                 computed - computed_before <= CALM_SHARE * LOOK_SECONDS
                 and trio.lowlevel.current_statistics().tasks_living <= CALM_TASKS
             )
-            if gc.get_count()[1] >= (WORTHWHILE if is_calm else OVERDUE):
+            if collections >= (WORTHWHILE if is_calm else OVERDUE):
                 gc.collect()
     finally:
+        gc.callbacks.remove(count)
         gc.set_threshold(*usual)
