@@ -5,13 +5,15 @@ from __future__ import annotations
 import ipaddress
 import json
 import socket
+import ssl
 from collections.abc import Generator
 from typing import Any
 from urllib.parse import urlsplit
 
 import httpx
 
-from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
+from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
+from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 
 # An agent on this machine accepts a connection within milliseconds, one in the same network within tens of them.
 _CONNECT_SECONDS = 5.0
@@ -38,7 +40,16 @@ def client_options(url: str, api_key: str) -> dict[str, Any]:
         "headers": {"Authorization": f"Bearer {api_key}"} if api_key else {},
         "timeout": httpx.Timeout(_ANSWER_SECONDS, connect=_CONNECT_SECONDS),
         "trust_env": False,  # do not use an internet proxy for agents on the local network
+        "verify": _verification(url),
     }
+
+
+def _verification(url: str) -> ssl.SSLContext | bool:
+    """An agent has HTTPS only behind a reverse proxy. Loading the trust store would slow down all other commands."""
+    try:
+        return trust_store() if url.casefold().startswith("https:") else True
+    except OSError as error:
+        raise BadInput(f"the trusted certificates cannot be read ({error})", do="correct SSL_CERT_FILE") from error
 
 
 def get(url: str, api_key: str, path: str, params: dict[str, Any] | None = None) -> Any:
@@ -128,6 +139,8 @@ def error_of(body: Any, status: int) -> MeshinferError:
 
 def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferError:
     """The error to show for a failed connection to the agent."""
+    if rejected := rejected_certificate(error):
+        return PeerLost(f"{url} cannot be reached: {rejected}", do=TRUST_REMEDY)
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
         return _no_agent(error, url)
     if isinstance(error, httpx.RemoteProtocolError) and not isinstance(error.__cause__, OSError):

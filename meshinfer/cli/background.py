@@ -38,7 +38,14 @@ delays the first answer of a laptop that is alone."""
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
-_PATH_VARIABLES = ("MESHINFER_MODELS", "MESHINFER_CACHE", "MESHINFER_WHEEL_DIR", "HF_HOME", "HF_HUB_CACHE")
+_PATH_VARIABLES = (
+    "MESHINFER_MODELS",
+    "MESHINFER_CACHE",
+    "MESHINFER_WHEEL_DIR",
+    "HF_HOME",
+    "HF_HUB_CACHE",
+    "SSL_CERT_FILE",
+)
 """Made absolute: the agent works in its home, so that it keeps no disk from being unmounted."""
 _ERROR_PREFIX = "meshinfer: "
 

@@ -12,7 +12,7 @@ LABEL = "meshinfer"
 STOP_SECONDS = 100
 """An agent that leaves hands its layers over and finishes its answers, for 90 s at most (`cli/up.py`)."""
 _LATER_SECONDS = 10
-_CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE")
+_CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
 def carried(environment: Mapping[str, str]) -> dict[str, str]:

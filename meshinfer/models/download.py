@@ -17,6 +17,8 @@ from pathlib import Path
 import httpx
 
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
+from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
+from meshinfer.base.units import GIB
 
 SILENCE_SECONDS = 30.0
 """If a server sends nothing for this long, the request is repeated."""
@@ -25,6 +27,9 @@ TRIES = 5
 server asks for."""
 MAX_PAUSE_SECONDS = 310.0
 """The longest pause that a server may ask for. The windows of the hub's rate limit have 300 s."""
+MAX_RANGE_BYTES = 16 * GIB
+"""Larger files are requested in ranges of this size. The hub answers 400 to a request for a whole file of 400 GB, and its
+limit has been as low as 50 GB."""
 BUSY = (408, 425, 429, 500, 502, 503, 504)
 _LOOK_SECONDS = 0.2
 _RATE_LIMIT = re.compile(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d+)")
@@ -33,14 +38,14 @@ _FILE_SIZE = re.compile(r"bytes (?:\d+-\d+|\*)/(\d+)")
 
 
 def open_client(headers: Mapping[str, str] | None = None, silence_seconds: float = SILENCE_SECONDS) -> httpx.Client:
-    """A client with proxies and certificates from the environment. Credentials in `headers` are not sent after redirects to
-    another host.
+    """A client with the environment's proxies and the system's trust store. Credentials in `headers` are not sent after
+    redirects to another host.
 
     Raises:
         BadInput: the environment names a proxy or a certificate file that cannot be used.
     """
     try:
-        return httpx.Client(headers=headers, follow_redirects=True, timeout=silence_seconds)
+        return httpx.Client(headers=headers, follow_redirects=True, timeout=silence_seconds, verify=trust_store())
     except (ValueError, ImportError, OSError, httpx.InvalidURL) as error:
         if isinstance(error, UnicodeError):
             raise BadInput("the token has characters that no token has", do="set HF_TOKEN again") from error
@@ -68,7 +73,7 @@ def download(
     called with the reason for a pause, and with "" after it.
 
     Raises:
-        PeerLost: the server repeatedly does not answer or is busy, or sends a web page.
+        PeerLost: the server repeatedly does not answer or is busy, sends a web page, or has an untrusted certificate.
         CorruptModel: the server sends more than `size_bytes`.
         httpx.HTTPStatusError: the server refuses the request.
         httpx.HTTPError, httpx.InvalidURL: the request cannot be sent, or its redirects never end.
@@ -82,7 +87,7 @@ def download(
         look(have)
         pause_seconds = 2.0**failures
         try:
-            with client.stream("GET", url, headers=_range(have, size_bytes if only_beginning else None)) as response:
+            with client.stream("GET", url, headers=_range(have, size_bytes, only_beginning)) as response:
                 if response.status_code in BUSY:
                     pause_seconds = asked_pause(response.headers, pause_seconds)
                 if response.status_code == 416:  # the partial file is longer than the server's file
@@ -100,8 +105,7 @@ def download(
                 raise
             reason = busy_reason(error.response.status_code)
         except httpx.TransportError as error:
-            if isinstance(error, httpx.UnsupportedProtocol | httpx.LocalProtocolError):
-                raise
+            _raise_if_lasting(error)
             reason = one_line(error)
         failures = 0 if half.stat().st_size > have else failures + 1
         if failures == TRIES or (failures and pause_seconds > MAX_PAUSE_SECONDS):
@@ -148,7 +152,18 @@ def one_line(error: BaseException) -> str:
     return lines[0][:200] if lines else type(error).__name__
 
 
-def _range(have: int, end: int | None = None) -> dict[str, str]:
+def _raise_if_lasting(error: httpx.TransportError) -> None:
+    """Raise an error that another request cannot fix."""
+    if isinstance(error, httpx.UnsupportedProtocol | httpx.LocalProtocolError):
+        raise error
+    if rejected := rejected_certificate(error):  # after a redirect, the request has another host than the hub
+        raise PeerLost(f"{error.request.url.host} cannot be reached: {rejected}", do=TRUST_REMEDY) from error
+
+
+def _range(have: int, size_bytes: int | None, only_beginning: bool) -> dict[str, str]:
+    end = size_bytes if only_beginning else None
+    if size_bytes is not None and size_bytes - have > MAX_RANGE_BYTES:
+        end = have + MAX_RANGE_BYTES
     # identity: offsets and lengths must refer to the file itself, not to a compressed form of it
     span = {"Range": f"bytes={have}-{end - 1 if end else ''}"} if have or end else {}
     return {"Accept-Encoding": "identity"} | span

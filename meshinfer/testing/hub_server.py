@@ -9,6 +9,7 @@ import contextlib
 import functools
 import hashlib
 import json
+import ssl
 import sys
 import threading
 from collections.abc import Generator, Mapping
@@ -67,6 +68,8 @@ class HubServer:
     """Close the connection once, after this many bytes of the weights; 0: never."""
     hold_at: int = 0
     """Wait for `go_on` once, after this many bytes of the weights; 0: never."""
+    max_answer_bytes: int = field(default=0, kw_only=True)
+    """Answer 400 to a request for more bytes, as the hub does for hundreds of gigabytes; 0: no limit."""
     go_on: threading.Event = field(default_factory=threading.Event)
     served: list[tuple[str, str, str]] = field(default_factory=list[tuple[str, str, str]])
     """(method, file, Range)"""
@@ -82,8 +85,10 @@ class HubServer:
 
 
 @contextlib.contextmanager
-def hub_server(repositories: Mapping[str, Path | Mapping[str, Content]], port: int = 0) -> Generator[HubServer]:
-    """Serve directories, or files by name, as repositories of a hub."""
+def hub_server(
+    repositories: Mapping[str, Path | Mapping[str, Content]], port: int = 0, tls: ssl.SSLContext | None = None
+) -> Generator[HubServer]:
+    """Serve directories, or files by name, as repositories of a hub. With `tls`, over HTTPS."""
     hub = HubServer(
         {
             name: {path.name: path for path in files.iterdir() if path.is_file()}
@@ -98,7 +103,9 @@ def hub_server(repositories: Mapping[str, Path | Mapping[str, Content]], port: i
 
     server = ThreadingHTTPServer(("127.0.0.1", port), Handler)
     server.daemon_threads = True
-    hub.url = f"http://127.0.0.1:{server.server_port}"
+    if tls is not None:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+    hub.url = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True)
     thread.start()
     try:
@@ -154,6 +161,8 @@ class _Handler(BaseHTTPRequestHandler):
         first, _, last = span.removeprefix("bytes=").partition("-") if self.command == "GET" else ("", "", "")
         begin, size = int(first or 0), _size(files[name])
         end = min(int(last) + 1, size) if last else size
+        if self.command == "GET" and 0 < hub.max_answer_bytes < end - begin:
+            return self._reply(Reply(400))
         headers = {"ETag": f'"{_digest(files[name])}"', "X-Repo-Commit": REVISION, "Accept-Ranges": "bytes"}
         if first:
             headers["Content-Range"] = f"bytes {begin}-{end - 1}/{size}"

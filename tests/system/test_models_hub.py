@@ -97,6 +97,16 @@ def test_a_mirror_that_tells_no_sizes_at_all_can_be_used(store: ModelStore, hub:
     assert (store.path(REPOSITORY) / "config.json").read_bytes() == hub.repositories[REPOSITORY]["config.json"]
 
 
+def test_a_file_that_the_hub_refuses_to_send_whole_is_fetched_in_ranges(
+    store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hub.max_answer_bytes = MIB
+    monkeypatch.setattr(downloads, "MAX_RANGE_BYTES", MIB)
+    assert len(hub.repositories[REPOSITORY]["model.safetensors"]) > 2 * MIB
+    get(store)
+    store.verify(REPOSITORY, deep=True)
+
+
 def test_an_address_of_the_hub_can_be_pulled(store: ModelStore, hub: HubServer) -> None:
     get(store, "https://huggingface.co/owner/tiny")
     assert store.info(REPOSITORY) is not None

@@ -17,6 +17,7 @@ from huggingface_hub.errors import (
 )
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, UnknownModel
+from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
 from meshinfer.models.download import BUSY, asked_pause, busy_reason, one_line, web_page, without_login
 from meshinfer.models.hub_address import hf_command
 
@@ -119,8 +120,8 @@ _LOG_IN = f"set HF_TOKEN or run `{hf_command()} auth login`, and pull again"
 
 def _unreachable(error: Exception, repository: str) -> MeshinferError:
     reason = without_login(one_line(error))
-    if "CERTIFICATE_VERIFY_FAILED" in reason:
-        do = "if a proxy of your company signs connections, name its certificate in SSL_CERT_FILE"
+    if rejected := rejected_certificate(error):
+        reason, do = rejected, TRUST_REMEDY
     elif "redirects" in reason or not constants.ENDPOINT.startswith(("http://", "https://")):
         do = f"check HF_ENDPOINT, which is {endpoint()}"
     else:

@@ -30,6 +30,7 @@ import httpx
 
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.files import sizes_below
+from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
@@ -188,8 +189,10 @@ def fetch_by_http(wheel: PinnedWheel, file: Path, watch: ProgressObserver) -> No
                 lambda done: watch(f"downloading {wheel.project}", done, wheel.size_bytes),
             )
     except (httpx.HTTPError, httpx.InvalidURL) as error:
+        rejected = rejected_certificate(error)
         raise PeerLost(
-            f"the package index {without_login(index)} cannot be reached: {without_login(one_line(error))}", do=_ADVICE
+            f"the package index {without_login(index)} cannot be reached: {rejected or without_login(one_line(error))}",
+            do=TRUST_REMEDY if rejected else _ADVICE,
         ) from error
     half.rename(file)
 

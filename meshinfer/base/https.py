@@ -1,0 +1,37 @@
+"""The trust store of all HTTPS connections, and the remedy for a certificate that it rejects.
+
+It is the store of the hub's library: SSL_CERT_FILE or SSL_CERT_DIR if set, otherwise the Keychain or the system's
+certificates. By itself httpx trusts only certifi's list, which lacks the authority of a company's TLS proxy.
+"""
+
+from __future__ import annotations
+
+import ssl
+
+TRUST_REMEDY = (
+    "check this machine's clock; if a proxy or your company signs the connection, add its certificate to the system's "
+    "store or name it in SSL_CERT_FILE"
+)
+
+
+def trust_store() -> ssl.SSLContext:
+    """A new context for a client.
+
+    Raises:
+        OSError: SSL_CERT_FILE cannot be used.
+    """
+    import httpx2  # noqa: PLC0415 - most commands make no HTTPS connection
+
+    return httpx2.create_ssl_context()
+
+
+def rejected_certificate(error: BaseException | None) -> str:
+    """Why a certificate was rejected, if that caused `error`; otherwise empty.
+
+    The class of the cause decides, because macOS has other texts than OpenSSL, in the user's language.
+    """
+    while error is not None and not isinstance(error, ssl.SSLCertVerificationError):
+        error = error.__cause__ or error.__context__
+    if error is None:
+        return ""
+    return f"its certificate is not trusted ({str(getattr(error, 'verify_message', '') or error).rstrip('.')})"
