@@ -7,6 +7,7 @@
     convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory
     accelerator               print which device this machine computes on
     speed --kinds K,…         measure this machine's speed and how much memory it can provide
+    reference DIRECTORY FILE  print mlx-lm's own results for the self-test's question in FILE
     grammar --fd N …          follow the grammars of a seat's answers; its runner sends orders over the pipe N
 
 All but the first and the last are short jobs. They print one line of JSON; on failure it is {"error": …} and the exit code is 1.
@@ -101,6 +102,9 @@ def main() -> None:
     speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
     speed.add_argument("--seconds", type=float, default=5.0)
     speed.add_argument("--memory-bytes", type=int, default=0, help="0: do not test memory")
+    reference = commands.add_parser("reference")
+    reference.add_argument("directory", type=Path)
+    reference.add_argument("question", type=Path)
     grammar = commands.add_parser("grammar")
     grammar.add_argument("--fd", type=int, required=True)
     grammar.add_argument("--vocabulary", type=int, required=True, help="number of token ids")
@@ -125,6 +129,8 @@ def main() -> None:
 
             follow_grammars(Connection(given.fd), given.directory, given.vocabulary)
             os._exit(0)
+        case "reference":
+            _job(lambda: _reference(given.directory, given.question))
         case "speed":
             _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes))
         case _:
@@ -382,6 +388,13 @@ def _accelerator() -> str:
             "slow_because": platform.kernels.slow_because,
         }
     )
+
+
+def _reference(directory: Path, question: Path) -> str:
+    platform = prepare_process(only_models=True)
+    from meshinfer.engine.reference import answer_reference  # noqa: PLC0415 - after prepare_process
+
+    return json.dumps(answer_reference(directory, json.loads(question.read_bytes()), platform))
 
 
 def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:

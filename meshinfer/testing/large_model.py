@@ -8,7 +8,8 @@ from math import prod
 
 from meshinfer.testing.hub_server import Content, OnlyHeader
 
-_GROUP = 64
+GROUP = 64
+"""Weights that share a scale and a bias."""
 _SENT_BYTES = 64 * 1024
 """Programs ask for more than the header, because they do not know its length yet."""
 _BYTES = {"U32": 4, "BF16": 2}
@@ -26,7 +27,27 @@ def llama_on_hub(
     files: int = 8,
 ) -> dict[str, Content]:
     """A repository as mlx-lm writes it, with 4-bit weights in groups of 64. The default has the shape of Llama 3.3 70B."""
-    config = {
+    config, tensors = llama_layout(layers, hidden, inner, heads, kv_heads, vocabulary)
+    names = list(tensors)
+    per_file = -(-len(names) // files)
+    by_file = {
+        f"model-{index + 1:05}-of-{files:05}.safetensors": names[index * per_file : (index + 1) * per_file]
+        for index in range(files)
+    }
+    weight_map = {name: file for file, inside in by_file.items() for name in inside}
+    return {
+        "config.json": json.dumps(config).encode(),
+        "tokenizer.json": b"{}",
+        "model.safetensors.index.json": json.dumps({"weight_map": weight_map}).encode(),
+        **{file: only_header({name: tensors[name] for name in inside}) for file, inside in by_file.items()},
+    }
+
+
+def llama_layout(
+    layers: int, hidden: int, inner: int, heads: int, kv_heads: int, vocabulary: int
+) -> tuple[dict[str, object], Tensors]:
+    """The config and the tensors of a Llama with 4-bit weights."""
+    config: dict[str, object] = {
         "model_type": "llama",
         "hidden_size": hidden,
         "intermediate_size": inner,
@@ -37,7 +58,7 @@ def llama_on_hub(
         "max_position_embeddings": 131_072,
         "rms_norm_eps": 1e-5,
         "tie_word_embeddings": False,
-        "quantization": {"group_size": _GROUP, "bits": 4},
+        "quantization": {"group_size": GROUP, "bits": 4},
     }
     kv = hidden // heads * kv_heads
     matrices = {
@@ -57,35 +78,27 @@ def llama_on_hub(
         for name in ("input_layernorm", "post_attention_layernorm"):
             tensors[f"model.layers.{layer}.{name}.weight"] = norm
     tensors |= {"model.norm.weight": norm, **dict(_quantised("lm_head", vocabulary, hidden))}
-
-    names = list(tensors)
-    per_file = -(-len(names) // files)
-    by_file = {
-        f"model-{index + 1:05}-of-{files:05}.safetensors": names[index * per_file : (index + 1) * per_file]
-        for index in range(files)
-    }
-    weight_map = {name: file for file, inside in by_file.items() for name in inside}
-    return {
-        "config.json": json.dumps(config).encode(),
-        "tokenizer.json": b"{}",
-        "model.safetensors.index.json": json.dumps({"weight_map": weight_map}).encode(),
-        **{file: only_header({name: tensors[name] for name in inside}) for file, inside in by_file.items()},
-    }
+    return config, tensors
 
 
 def only_header(tensors: Tensors) -> OnlyHeader:
     """A safetensors file with these tensors, by name with type and shape."""
+    beginning, data_bytes = safetensors_header(tensors)
+    return OnlyHeader(beginning.ljust(_SENT_BYTES, b"\0"), len(beginning) + data_bytes)
+
+
+def safetensors_header(tensors: Tensors) -> tuple[bytes, int]:
+    """The beginning of a file with these tensors, and the size of their data, which follows in the same order."""
     header: dict[str, object] = {}
     end = 0
     for name, (dtype, shape) in tensors.items():
         begin, end = end, end + _BYTES[dtype] * prod(shape)
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": (begin, end)}
     text = json.dumps(header).encode()
-    beginning = len(text).to_bytes(8, "little") + text
-    return OnlyHeader(beginning.ljust(_SENT_BYTES, b"\0"), len(beginning) + end)
+    return len(text).to_bytes(8, "little") + text, end
 
 
 def _quantised(name: str, rows: int, columns: int) -> Iterator[tuple[str, tuple[str, tuple[int, ...]]]]:
     yield f"{name}.weight", ("U32", (rows, columns // 8))
-    yield f"{name}.scales", ("BF16", (rows, columns // _GROUP))
-    yield f"{name}.biases", ("BF16", (rows, columns // _GROUP))
+    yield f"{name}.scales", ("BF16", (rows, columns // GROUP))
+    yield f"{name}.biases", ("BF16", (rows, columns // GROUP))
