@@ -62,6 +62,14 @@ class NoRoom(MeshinferError):
     code = "no_room"
 
 
+class OutOfMemory(NoRoom):
+    """The engine could not allocate memory. Its node then offers less, so another try may succeed."""
+
+    code = "out_of_memory"
+    peak_bytes = 0
+    """The most that the engine's arrays have taken; 0: not known."""
+
+
 class NodeLeaving(MeshinferError):
     """The node that received the request is leaving: it accepts none, or could not finish this one in time."""
 
@@ -113,6 +121,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
         UnknownModel,
         UnknownInstance,
         NoRoom,
+        OutOfMemory,
         NodeLeaving,
         QueueFull,
         Refused,

@@ -10,7 +10,8 @@
    (`engine.tensor_group`), the layers first become parts of themselves, and only the first rank has the LM head.
 5. These parameters are read into memory layer by layer, with progress reports. All others are never read. If only parts of
    the model's files are stored here (`models.parts`), each layer is read when everything that it is made of has arrived.
-6. On a GPU one warm-up step runs, because the first step compiles kernels. A CPU compiles none: its first step takes as
+   On a Mac, each layer is wired as soon as it is read (`engine.memory`).
+6. On a GPU a few warm-up steps run, because the first steps compile kernels. A CPU compiles none: its first step takes as
    long as the second (measured: 0.38 and 0.43 s on a busy machine), and skipping the warm-up brings a lost seat back
    0.2 s sooner.
 """
@@ -37,10 +38,11 @@ from meshinfer.engine.block_layers import BLOCKS, convert_blocks, use_blocks, wi
 from meshinfer.engine.cpu.float32 import compute_in_float32
 from meshinfer.engine.graph import LazyGraph
 from meshinfer.engine.headers import checked_weights, directory_with
+from meshinfer.engine.memory import reporting_out_of_memory, wire_weights
 from meshinfer.engine.stage import Stage
 from meshinfer.engine.structure import Structure, arrays_in, layers_of
 from meshinfer.engine.tensor_group import TensorGroup, shard
-from meshinfer.engine.tensor_uses import PartialFiles, recorded_tensors, unchanged_tensors
+from meshinfer.engine.tensor_uses import FileTensor, PartialFiles, recorded_tensors, tensors_behind, unchanged_tensors
 from meshinfer.models.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.filenames import CONFIG, STORED_RANGES, missing_shards
 from meshinfer.models.json_file import read_json
@@ -52,6 +54,8 @@ LoadObserver = Callable[[int, int, int], None]
 
 _WARM_UP_TOKENS = 2
 """More than one token, so that models take their code path for prefill."""
+_WARM_UP_STEPS = (_WARM_UP_TOKENS, 1, 16, 32, 64)
+"""Tokens of each warm-up step. CUDA compiles quantised products separately for tiles of 16, 32 and 64 rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +82,7 @@ _PREFIXES = {"gpt2": "transformer."}
 published without it."""
 
 
+@reporting_out_of_memory()
 def load_seat(
     directory: Path,
     start: int,
@@ -98,8 +103,10 @@ def load_seat(
     Raises:
         CorruptModel: a file is missing, truncated or invalid. The error names it.
         NotSplittable: the model cannot be split at these layers.
+        OutOfMemory: an allocation failed.
     """
-    with recorded_tensors() as tensors:
+    as_stored: dict[FileTensor, mx.array] = {}
+    with recorded_tensors(None if computes_float32 else as_stored) as tensors:
         model, config = open_model(directory)
     is_part = (directory / STORED_RANGES).exists()
     unchanged = unchanged_tensors(tensors, parameters_of(model)) if is_part and ranks > 1 else {}
@@ -109,6 +116,8 @@ def load_seat(
         compute_in_float32(model)
     elif computes_float32:
         model.set_dtype(mx.float32)
+    elif BLOCKS in config:
+        model.set_dtype(mx.bfloat16)  # converted blocks have float32 scales, and products take the type of those
     structure = Structure.probe(model)
     group = TensorGroup(rank, ranks) if ranks > 1 else None
     divided = shard(model, group) if group is not None else {}
@@ -121,8 +130,11 @@ def load_seat(
         own_parts = {unchanged[path]: division for path, division in divided.items() if path in unchanged}
         groups = [group.values() for group in needed]
         files = PartialFiles(directory, tensors, groups, still_come, own_parts, rank, ranks)
-    tensors.clear()  # otherwise every tensor would stay in memory in addition to the parameter made of it
     by_layer = [[array for name, array in group.items() if name in read] for group in needed]
+    sources = _sources(as_stored, by_layer)
+    # Otherwise every tensor would stay in memory in addition to the parameter made of it.
+    tensors.clear()
+    as_stored.clear()
     sizes = [sum(array.nbytes for array in group) for group in by_layer]
     total = sum(sizes)
     loaded, ahead = 0, [*sizes, 0]
@@ -132,13 +144,17 @@ def load_seat(
             files.wait_for(
                 number, lambda there, done=loaded, size=size: progress(done + int(there * size), total, size)
             )
+        # Files first: macOS kills a command buffer that waits about 5 s, as for a slow disk.
+        _read(directory, sources.pop(0))
         _read(directory, arrays)
+        wire_weights()
         loaded += size
         progress(loaded, total, following)
     if not computes_float32:
-        _warm_up(stage)
+        _warm_up(stage, lambda: progress(total, total, 0))
     # Frees the parameters from before the conversion to float32, and the warm-up's buffers.
     mx.clear_cache()
+    wire_weights()  # some models make further arrays in their first step
     return LoadedSeat(stage, str(config["model_type"]), vocabulary_of(model, structure), total, group)
 
 
@@ -311,6 +327,15 @@ def _by_layer(model: nn.Module, wanted: Mapping[str, mx.array]) -> list[dict[str
     return [group for group in groups if group]
 
 
+def _sources(as_stored: Mapping[FileTensor, mx.array], groups: list[list[mx.array]]) -> list[list[mx.array]]:
+    """For each group of parameters, the stored tensors from which some of them are computed."""
+    stored = {id(array) for array in as_stored.values()}
+    computed = [[array for array in group if id(array) not in stored] for group in groups]
+    if not as_stored or not any(computed):
+        return [[] for _ in groups]
+    return [[as_stored[tensor] for tensor in sorted(behind)] for behind in tensors_behind(as_stored, computed)]
+
+
 def _read(directory: Path, arrays: list[mx.array]) -> None:
     try:
         mx.eval(arrays)
@@ -321,7 +346,8 @@ def _read(directory: Path, arrays: list[mx.array]) -> None:
         ) from error
 
 
-def _warm_up(stage: Stage) -> None:
+def _warm_up(stage: Stage, after_step: Callable[[], None]) -> None:
     cache = stage.make_cache()
-    for length in (_WARM_UP_TOKENS, 1):
+    for length in _WARM_UP_STEPS:
         stage.warm_up(length, cache)
+        after_step()

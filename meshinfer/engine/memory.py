@@ -1,11 +1,36 @@
-"""Reads this process's memory use for heartbeats, as counted by MLX and by the operating system."""
+"""The engine's memory: how much this process uses, how much of it is wired on a Mac, and allocations that fail.
+
+Since macOS 15, a model that fills a Mac runs tens of times slower unless its weights are wired. MLX wires every new buffer that
+fits under its wired limit. Wiring and unwiring KV caches while several sessions run can panic the kernel
+(github.com/ml-explore/mlx/issues/3186). So the limit covers the weights that are loaded, and leaves no room for caches.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
+import re
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import mlx.core as mx
-import psutil
+
+from meshinfer.base.errors import OutOfMemory
+from meshinfer.base.process_memory import resident_bytes
+from meshinfer.base.units import MIB, format_bytes
+
+log = logging.getLogger(__name__)
+
+_HEAP_BYTES = MIB
+"""MLX's heap for tiny Metal buffers counts against the wired limit, too."""
+_FAILED_ALLOCATION = re.compile(
+    r"malloc\] "  # MLX's allocators: "[malloc] Unable to allocate", "[metal::malloc] Attempting to allocate"
+    r"|insufficient memory|out ?of ?memory"  # a command buffer of Metal; a call of CUDA
+    r"|bad_alloc|alloc(ation)?_failed",  # C++; cuDNN
+    re.IGNORECASE,
+)
+_wired_bytes = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +42,7 @@ class MemoryReading:
     cached: int
     """Freed buffers that MLX keeps for reuse."""
     resident: int
-    """The whole process (RSS)."""
+    """The whole process, as the kernel counts it."""
     peak: int
     """Maximum of `active` since the process started."""
 
@@ -26,7 +51,7 @@ def read_memory() -> MemoryReading:
     return MemoryReading(
         active=mx.get_active_memory(),
         cached=mx.get_cache_memory(),
-        resident=psutil.Process().memory_info().rss,
+        resident=resident_bytes(),
         peak=mx.get_peak_memory(),
     )
 
@@ -34,3 +59,55 @@ def read_memory() -> MemoryReading:
 def bound_freed_buffers(limit_bytes: int) -> None:
     """Let MLX keep at most this much freed memory for reuse. Its default is nearly all memory of the machine."""
     mx.set_cache_limit(limit_bytes)
+
+
+def wire_weights(weight_bytes: int | None = None) -> None:
+    """On a Mac, keep all live arrays resident, and none that are made later. MESHINFER_WIRED_MEMORY=off prevents it.
+
+    If other arrays than weights are alive, pass the size of the weights, which must be wired already.
+    """
+    global _wired_bytes  # noqa: PLW0603 - MLX's limit belongs to the process, and cannot be read
+    most = int(mx.device_info().get("max_recommended_working_set_size", 0))  # only Metal has this
+    if not most or os.environ.get("MESHINFER_WIRED_MEMORY", "").lower() in ("off", "0", "false", "no"):
+        return
+    mx.synchronize()  # running work holds temporary arrays
+    mx.clear_cache()
+    limit = min(most, (mx.get_active_memory() if weight_bytes is None else weight_bytes) + _HEAP_BYTES)
+    try:
+        mx.set_wired_limit(limit)
+        _wired_bytes = limit
+    except (ValueError, RuntimeError) as error:
+        log.warning("%s of weights cannot be wired, so they may be slow: %s", format_bytes(limit), error)
+
+
+def wired_bytes() -> int:
+    """The wired limit that `wire_weights` has set; 0 if nothing is wired."""
+    return _wired_bytes
+
+
+@contextmanager
+def reporting_out_of_memory() -> Generator[None]:
+    """Raise OutOfMemory for an error that a failed allocation has caused. MLX raises a plain RuntimeError for it."""
+    try:
+        yield
+    except OutOfMemory:
+        raise
+    except Exception as error:
+        cause: BaseException | None = error
+        while cause is not None and not _is_failed_allocation(cause):
+            cause = cause.__cause__
+        if cause is None:
+            raise
+        reason = " ".join(str(cause).split())[:200] or type(cause).__name__
+        failure = OutOfMemory(
+            f"the device ran out of memory with {format_bytes(mx.get_active_memory())} in use ({reason})",
+            do="close other programs, or use a shorter context or a smaller model",
+        )
+        failure.peak_bytes = mx.get_peak_memory()
+        raise failure from error
+
+
+def _is_failed_allocation(error: BaseException) -> bool:
+    return isinstance(error, MemoryError) or (
+        isinstance(error, RuntimeError) and _FAILED_ALLOCATION.search(str(error)) is not None
+    )

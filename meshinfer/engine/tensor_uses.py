@@ -34,14 +34,19 @@ _TENSORS_PER_GRAPH = 700
 
 
 @contextmanager
-def recorded_tensors() -> Generator[dict[FileTensor, mx.array]]:
-    """Records the tensors that `mx.load` reads from files while this context is open, as lazy arrays."""
+def recorded_tensors(as_stored: dict[FileTensor, mx.array] | None = None) -> Generator[dict[FileTensor, mx.array]]:
+    """Records the tensors that `mx.load` reads from files while this context is open, as lazy arrays.
+
+    `as_stored` gets them before grouped ones are rearranged: evaluating those arrays only reads files.
+    """
     found: dict[FileTensor, mx.array] = {}
     load: Any = mx.load
 
     def recording(file: Any, *arguments: Any, **options: Any) -> Any:
         loaded = load(file, *arguments, **options)
         if isinstance(loaded, dict):
+            if as_stored is not None:
+                as_stored.update({(Path(str(file)).name, name): array for name, array in loaded.items()})
             loaded |= _ungrouped(Path(str(file)), loaded)
             found.update({(Path(str(file)).name, name): array for name, array in loaded.items()})
         return loaded
