@@ -35,6 +35,11 @@ tokens of the others."""
 ASSUMED_MLP_RATIO = 4
 ASSUMED_HEAD_WIDTH = 64
 
+_FUSED_HEAD_WIDTHS = frozenset({64, 80, 96, 128})
+"""Widths of heads for which both Metal and CUDA have a fused kernel for prefill. CUDA's also needs 16-bit floats."""
+_OWN_ATTENTION = frozenset({"gemma2", "olmo"})
+"""Types of models whose code in mlx-lm computes the scores itself."""
+
 
 def seat_memory(
     card: ModelCard, placement: Placement, seat_index: int, node: NodeCard, prefill_chunk_tokens: int
@@ -135,7 +140,7 @@ def activation_bytes(
 
     Other engines hold more at once, and are not measured as closely. They are counted with the sum of
     - 8 H + 4 I elements per token: residual stream, projections and MLP, inputs and outputs alive together;
-    - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (all but MLX's own on CPUs).
+    - the attention scores, heads × chunk × context, unless a fused kernel computes them in blocks (`fuses_attention`).
       Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
     - the second copy of a cache.
 
@@ -157,11 +162,25 @@ def activation_bytes(
     else:
         inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
         heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
-        scores = heads * chunk * context_tokens * element if arithmetic.converts_weights else 0
+        # A GPU queues the next operations before it frees the inputs of one, so masked and unmasked scores coexist.
+        copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
+        scores = copies * heads * chunk * context_tokens * element
         peak = (8 * card.hidden_size + 4 * inner) * chunk * element + scores + growth
     logits = 4 * card.vocab_size * concurrency
     # Plus 10 % for allocator rounding, norms and rotary tables, which the sum leaves out.
     return (peak + logits) * 11 // 10
+
+
+def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic) -> bool:
+    """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory."""
+    arithmetic = Arithmetic(arithmetic)
+    if arithmetic is not Arithmetic.AS_STORED:
+        return arithmetic.has_kernels
+    pair_flops = {layer.attention_flops_per_pair for layer in card.layers} - {0}
+    if not pair_flops or not card.attention_heads:
+        return True  # no attention, or the card does not tell
+    widths = {flops / (4 * card.attention_heads) for flops in pair_flops}
+    return widths <= _FUSED_HEAD_WIDTHS and card.float_bytes_per_element == 2 and card.model_type not in _OWN_ATTENTION
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.memory import activation_bytes
+from meshinfer.planning.memory import activation_bytes, fuses_attention
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
@@ -320,7 +320,7 @@ class SeatRunners:
         micro_batches = predicted.micro_batches
         if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
             micro_batches = min(micro_batches, len(placement.stages))
-        fuses = not any(topology.by_id[node].arithmetic.converts_weights for node in placement.node_ids)
+        fuses = all(fuses_attention(held.card, topology.by_id[node].arithmetic) for node in placement.node_ids)
         return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses)
 
     # --- messages and checks of runners ----------------------------------------------------------
