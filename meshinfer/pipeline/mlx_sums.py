@@ -32,6 +32,7 @@ from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.rank_exchange import RankExchange
 from meshinfer.topology.placement import JACCL, ChannelKind
+from meshinfer.transport.rdma import rdma_devices, rdma_ports
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,8 @@ CONNECT_SECONDS = 3.0
 LAST_PAUSE_SECONDS = 0.1
 """The last rank connects first. If the first one does not listen yet, MLX tries again only after a second."""
 _DEVICES_BYTES = 1024
+_MOST_PORTS = 16
+"""As many fit into `_DEVICES_BYTES`. A Mac Studio has six."""
 
 
 class MlxSums:
@@ -182,7 +185,7 @@ def open_mlx_sums(
         raise PipelineBroken("sums", seat, "a process was in a group of MLX before, and cannot be in another")
     try:
         if kind == JACCL:
-            return MlxSums(_open_jaccl(rank, others, exchange), (), seat, progress, check)
+            return MlxSums(_open_jaccl(rank, exchange), (), seat, progress, check)
         group, connections = _open_ring(rank, others, exchange)
         return MlxSums(group, connections, seat, progress, check)
     except (RuntimeError, ValueError, LookupError, OSError) as error:
@@ -219,16 +222,11 @@ def _open_ring(
     return group, connections
 
 
-def _open_jaccl(rank: int, others: Sequence[Channel], exchange: RankExchange) -> mx.distributed.Group:
-    """The RDMA device of a Thunderbolt port is named after its network interface, over which the TLS channel goes."""
-    interface = {address.address: name for name, found in psutil.net_if_addrs().items() for address in found}
-    devices: list[str | None] = [f"rdma_{interface[other.secure.hosts[0]]}" for other in others]
-    devices.insert(rank, None)
-
+def _open_jaccl(rank: int, exchange: RankExchange) -> mx.distributed.Group:
     def gather(data: bytes) -> bytes:
         parts = [bytes(part) for part in exchange.exchange(memoryview(data))]
         return b"".join((*parts[:rank], data, *parts[rank:]))
 
-    rows = gather(json.dumps(devices).encode().ljust(_DEVICES_BYTES))
-    ranks = [json.loads(rows[start : start + _DEVICES_BYTES]) for start in range(0, len(rows), _DEVICES_BYTES)]
-    return open_jaccl(rank, ranks, gather)
+    rows = gather(json.dumps(rdma_ports()[:_MOST_PORTS]).encode().ljust(_DEVICES_BYTES))
+    ports = [json.loads(rows[start : start + _DEVICES_BYTES]) for start in range(0, len(rows), _DEVICES_BYTES)]
+    return open_jaccl(rank, rdma_devices(ports), gather)

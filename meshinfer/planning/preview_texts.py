@@ -334,7 +334,8 @@ def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[No
     if channel == JACCL:
         return (
             f"{names(topology, node_ids)} {report} no RDMA over Thunderbolt. It needs Macs with macOS 26.2 on which "
-            f"`rdma_ctl enable` was run, and agents that were started with --trust-lan."
+            f"`rdma_ctl enable` was run, with the Thunderbolt Bridge off and a subnet for each cable, and agents that "
+            f"were then started with --trust-lan."
         )
     allow = "does not allow it" if len(node_ids) == 1 else "do not allow it"
     return (

@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 import platform
-import subprocess
 
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
+from meshinfer.transport.rdma import rdma_ports
 
 
 def mlx_channels() -> tuple[ChannelKind, ...]:
-    """The ring works everywhere. RDMA needs Thunderbolt ports for which it was enabled; they are listed by a tool of macOS."""
-    if platform.system() != "Darwin":
-        return (RING,)
-    try:
-        listed = subprocess.run(["ibv_devices"], capture_output=True, text=True, timeout=5, check=False).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return (RING,)
-    return (RING, JACCL) if "rdma_" in listed else (RING,)
+    """The ring works everywhere. RDMA needs Thunderbolt ports that were set up for it."""
+    return (RING, JACCL) if platform.system() == "Darwin" and rdma_ports() else (RING,)
