@@ -39,6 +39,7 @@ def join(
         before = mesh_key.remembered_code(place)
     joined = mesh_key.join(place, " ".join(code)).code
     is_known = before is not None and joined is not None and before.reveal() == joined.reveal()
+    warn_of_wsl_nat()
     overriding = _overriding_mesh(place)
     moves = runs_in_background(place) and not overriding
     if moves and not is_busy(place):
@@ -87,8 +88,17 @@ def invite(home: HomeOption = None, as_json: JsonOption = False) -> None:
         err.print(with_home(warning, home), style="yellow", soft_wrap=True)
     if as_json:
         print_json({"join_code": code.reveal()})
-        return
-    print_invitation(code.reveal())
+    else:
+        print_invitation(code.reveal())
+    warn_of_wsl_nat()
+
+
+def warn_of_wsl_nat() -> None:
+    """Say why other laptops cannot reach this one, if WSL is the cause."""
+    from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
+
+    if is_behind_wsl_nat():
+        err.print(Text(f"{WSL_NAT[0].upper()}{WSL_NAT[1:]}.", style="yellow"), soft_wrap=True)
 
 
 def print_invitation(code: str) -> None:

@@ -7,9 +7,10 @@ A node that listens on every interface (`0.0.0.0`) announces the address of each
     3  bridges: a shared connection (`bridge100`, `br-lan`), or perhaps only virtual machines
     4  link-local: all that two laptops have that are connected by a cable
 
-Addresses that other machines cannot dial are left out: bridges to containers, and loopback unless it was asked for or
-there is nothing else. An IPv6 link-local address is announced only for an interface that has no other address. Its
-scope differs on each machine, so it travels without one, and the dialler tries its own interfaces (`with_scopes`).
+Addresses that other machines cannot dial are left out: bridges to containers, further addresses of the loopback interface
+(WSL has 10.255.255.254 there), and loopback unless it was asked for or there is nothing else. An IPv6 link-local
+address is announced only for an interface that has no other address. Its scope differs on each machine, so it travels
+without one, and the dialler tries its own interfaces (`with_scopes`).
 
 The list is computed on each call (0.1 ms), so a node's next card shows a change of network.
 """
@@ -17,7 +18,10 @@ The list is computed on each call (0.1 ms), so a node's next card shows a change
 from __future__ import annotations
 
 import ipaddress
+import os
+import platform
 import re
+import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 
 import ifaddr
@@ -40,6 +44,15 @@ _BRIDGES = re.compile(r"bridge1\d\d|br-")
 _VPNS = re.compile(
     r"u?tun|tap|wg|tailscale|zt|ppp|ipsec|wt\d|nordlynx|proton|mullvad|nebula|cscotun|gpd|CloudflareWARP"
 )
+
+_LOOPBACK = re.compile(r"lo\d*(:|$)")
+"""`lo` on Linux, also with a label such as `lo:dns`; `lo0` on macOS."""
+
+WSL_NAT = (
+    "other machines cannot reach this one, because WSL puts it behind NAT. Set networkingMode=mirrored under [wsl2] in "
+    "%UserProfile%\\.wslconfig, run `wsl --shutdown`, and allow meshinfer's port in the Hyper-V firewall"
+)
+"""The cause and, after a full stop, the remedy."""
 
 _TRANSLATED = ipaddress.ip_network("192.0.0.0/29")
 """In an IPv6-only network, each machine has an address of these to itself, from which it reaches IPv4 hosts (RFC 7335)."""
@@ -120,7 +133,7 @@ def lan_interfaces() -> list[ipaddress.IPv4Interface]:
     found = [
         ipaddress.IPv4Interface((ip.ip, ip.network_prefix))
         for adapter in ifaddr.get_adapters()
-        if not (_CONTAINERS.match(adapter.name) or _VPNS.match(adapter.name))
+        if not any(kind.match(adapter.name) for kind in (_LOOPBACK, _CONTAINERS, _VPNS))
         for ip in adapter.ips
         if isinstance(ip.ip, str)
     ]
@@ -131,6 +144,16 @@ def vpn_interfaces() -> list[str]:
     """The names of VPN interfaces with an IPv4 address. A Mac always has some without one."""
     adapters = (adapter for adapter in ifaddr.get_adapters() if _VPNS.match(adapter.name))
     return [adapter.name for adapter in adapters if any(isinstance(ip.ip, str) for ip in adapter.ips)]
+
+
+def is_behind_wsl_nat() -> bool:
+    """Whether this is WSL 2 in its default networking mode, in which the LAN cannot reach it. Blocks."""
+    try:
+        asked = subprocess.run(["wslinfo", "--networking-mode"], capture_output=True, text=True, timeout=5, check=True)
+    except (OSError, subprocess.SubprocessError):
+        # A WSL without the tool is older than mirrored mode. Containers of Docker Desktop have the kernel but not the variable.
+        return "WSL_DISTRO_NAME" in os.environ and "WSL2" in platform.release()
+    return asked.stdout.strip() == "nat"
 
 
 def _interface_addresses() -> Iterator[tuple[Address, int]]:
@@ -149,6 +172,8 @@ def _interface_addresses() -> Iterator[tuple[Address, int]]:
 def _usable(adapter: ifaddr.Adapter) -> list[Address]:
     # ifaddr gives IPv6 as (address, flow, scope).
     found = (ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for ip in adapter.ips)
+    if _LOOPBACK.match(adapter.name):
+        return [address for address in found if address.is_loopback]
     return [
         address for address in found if not (address.is_unspecified or address.is_multicast or address in _TRANSLATED)
     ]
