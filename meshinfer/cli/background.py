@@ -27,6 +27,8 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import is_answering
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.mesh import lan_access
+from meshinfer.transport.addresses import lan_interfaces
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
 
 LOG_NAME = "agent.log"
@@ -57,11 +59,33 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
         MeshinferError: it does not start. The text has the agent's own error.
     """
     if url := api_of(home):
+        if _has_lost_the_lan(home, url):
+            err.print(
+                "Restarting the agent in the background, because macOS refuses it the local network.", style="dim"
+            )
+            return restart_agent(home), True
         return url, False
     with _starting(home):
         if url := _await_agent(home):
             return url, False
         return _start(home, {**os.environ, **({"MESHINFER_API_KEY": api_key} if api_key else {})}), True
+
+
+def _has_lost_the_lan(home: Path, url: str) -> bool:
+    """Whether an idle background agent would get the local network by a restart from this terminal."""
+    if sys.platform != "darwin" or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
+        return False
+    return lan_access.refused_multicast(lan_interfaces()) == "none" and not is_busy(home)
+
+
+def lan_refusal(url: str, api_key: str) -> str:
+    """The agent's warning that its system refuses it the local network; empty if it has none or does not answer."""
+    try:
+        own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
+    except MeshinferError:
+        return ""
+    warning: str = own.get("warning", "")
+    return printable(warning) if warning.startswith(lan_access.REFUSED) else ""
 
 
 def runs_in_background(home: Path) -> bool:
@@ -179,7 +203,13 @@ def _start(home: Path, environment: Mapping[str, str]) -> str:
                 stdout=output,
                 stderr=output,
                 cwd=home,
-                env={**environment, **paths, "MESHINFER_HOME": str(home), "FORCE_COLOR": "0"},
+                env={
+                    **environment,
+                    **paths,
+                    "MESHINFER_HOME": str(home),
+                    "FORCE_COLOR": "0",
+                    lan_access.DETACHED_VARIABLE: "1",
+                },
                 start_new_session=True,
             )
         (home / _PID_NAME).write_text(f"{process.pid}\n")

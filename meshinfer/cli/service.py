@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from rich.text import Text
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
 from meshinfer.cli.options import HomeOption, home_or_default
@@ -164,11 +165,11 @@ def install(
 
     Running it again changes the options. The settings of `meshinfer config` apply too. The service also gets the variables MESHINFER_… and HF_… of this terminal.
     """
-    from meshinfer.cli.background import START_SECONDS, make_way
+    from meshinfer.cli.background import START_SECONDS, api_key_of, lan_refusal, make_way
     from meshinfer.transport.home_lock import agent_runs, api_of
 
     given = list(arguments or ())
-    _check(given)
+    options = _check(given)
     manager = _manager()
     place = home_or_default(home).expanduser().absolute()
     settings_of(place)  # a mistake in the file is reported here, and not in a log
@@ -192,13 +193,17 @@ def install(
                 )
     finally:
         steps.stop()
-    err.print("The agent runs, and starts at each login.")
+    # macOS exempts programs in Terminal from Local Network privacy, but not launchd agents.
+    if refusal := lan_refusal(url, options["api_key"] or api_key_of(place)):
+        err.print(Text(f"The agent starts at each login, but {refusal}.", style="yellow"), soft_wrap=True)
+    else:
+        err.print("The agent runs, and starts at each login.")
     out.print(url, soft_wrap=True)
     if sys.platform != "darwin":
         err.print("To start it without a login, when the machine starts: `loginctl enable-linger`", soft_wrap=True)
 
 
-def _check(arguments: list[str]) -> None:
+def _check(arguments: list[str]) -> dict[str, Any]:
     """Parse the options as `up` would: a mistake is told here, and not in a log."""
     from meshinfer.cli.app import app as commands
 
@@ -207,6 +212,7 @@ def _check(arguments: list[str]) -> None:
     for option, path in (("--mesh-key-file", given["mesh_key_file"]), ("--models-dir", given["models_dir"])):
         if path and not Path(path).expanduser().is_absolute():
             raise BadInput(f"{option} {path}", expected="its whole path: a service starts in another directory")
+    return given
 
 
 @app.command()

@@ -18,7 +18,6 @@ import socket
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Literal
 
 import trio
@@ -39,6 +38,8 @@ ABSENT_SECONDS = 2.0
 PEERS_TRIED = 4
 REFUSED = "this machine refuses meshinfer the local network"
 """The beginning of each warning."""
+DETACHED_VARIABLE = "MESHINFER_DETACHED"
+"""Set for the agent that `meshinfer run` starts. Its parent is process 1, like that of a service."""
 _REFUSALS = frozenset({errno.EPERM, errno.EACCES, errno.EHOSTUNREACH, errno.EINVAL})
 """A firewall gives EPERM. Routes of the types prohibit, unreachable and blackhole give the other three."""
 _MULTICAST_GROUP = "224.0.0.251"
@@ -109,20 +110,34 @@ async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = 
     return any(verdicts)
 
 
-def advice(platform: str, vpns: Sequence[str], subnet: str, *, is_service: bool) -> str:
-    """The cause and, after a full stop, the remedy. It fits a card's warning. Pure."""
+def advice(platform: str, vpns: Sequence[str], subnet: str, *, is_service: bool, is_detached: bool = False) -> str:
+    """The cause and, after a full stop, the remedy. It fits a card's warning."""
     vpn = f"LAN access in your VPN ({vpns[0]})" if vpns else ""
     if platform == "darwin":
-        program = Path(sys.executable).resolve().name[:20] if is_service else "your terminal"
-        do = f"Allow it for {program} in System Settings > Privacy & Security > Local Network"
+        do = _macos_remedy(is_service, is_detached)
         return f"{REFUSED}. {do}{f', or allow {vpn}' if vpn else ''}"
     firewall = f"outgoing traffic in the firewall, for example with `sudo ufw allow out to {subnet}`"
     return f"{REFUSED}. Allow {f'{vpn}, or {firewall}' if vpn else f'{firewall}, or LAN access in your VPN'}"
 
 
+def _macos_remedy(is_service: bool, is_detached: bool) -> str:
+    """MacOS decides by the program that is responsible for a process: the terminal, or for a launchd agent Python itself."""
+    settings = "System Settings > Privacy & Security > Local Network"
+    if is_detached:  # it may lose its terminal's permission when that quits
+        return f"Run `meshinfer restart` in a terminal that is allowed in {settings}"
+    if is_service:  # macOS does not list every Python, and some it refuses without asking
+        return f"Allow it for Python in {settings} (if not listed: `meshinfer service remove`, then `meshinfer up`)"
+    return f"Allow it for your terminal in {settings}"
+
+
+def macos_remedy() -> str:
+    """How to give this process access to the local network."""
+    return _macos_remedy(os.getppid() == 1, DETACHED_VARIABLE in os.environ)
+
+
 def _advice_here(interfaces: Sequence[ipaddress.IPv4Interface]) -> str:
-    # A service is a child of launchd, so macOS asks about Python itself and not about a terminal.
-    return advice(sys.platform, vpn_interfaces(), str(interfaces[0].network), is_service=os.getppid() == 1)
+    subnet, is_detached = str(interfaces[0].network), DETACHED_VARIABLE in os.environ
+    return advice(sys.platform, vpn_interfaces(), subnet, is_service=os.getppid() == 1, is_detached=is_detached)
 
 
 async def refusal(peers: Iterable[str]) -> str:
@@ -146,7 +161,8 @@ class LanAccess:
         """Check until cancelled."""
         warning, tried, tried_at = "", None, 0.0
         while True:
-            await sleep_to_tick(LOOK_SECONDS)
+            if tried is not None:  # the first verdict is on the card when `service install` reads it
+                await sleep_to_tick(LOOK_SECONDS)
             interfaces, now = lan_interfaces(), trio.current_time()
             multicast = refused_multicast(interfaces)
             peers = on_lan([*self.missing(), *(self.reached() if multicast == "all" or warning else ())], interfaces)

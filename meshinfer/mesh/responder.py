@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
 from meshinfer.mesh.addresses import ip_of
+from meshinfer.mesh.lan_access import macos_remedy
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 
 SERVICE = "_meshinfer._tcp.local."
@@ -167,17 +168,11 @@ def why_unheard(addresses: Sequence[str]) -> str:
 
 
 def explain(refusals: set[int | None], platform: str) -> str:
-    """The text for the error numbers with which this system refused to send. Pure."""
+    """The text for the error numbers with which this system refused to send."""
     if platform == "darwin":
         if errno.EHOSTUNREACH in refusals:
-            return (
-                "macOS does not let this program use the local network. Allow it for your terminal in System Settings > "
-                "Privacy & Security > Local Network, then start meshinfer again"
-            )
-        return (
-            "this Mac drops multicast. Allow meshinfer's Python in System Settings > Network > Firewall, and your terminal "
-            "in Privacy & Security > Local Network"
-        )
+            return f"macOS does not let this program use the local network. {macos_remedy()}"
+        return f"this Mac drops multicast. Allow Python in System Settings > Network > Firewall. {macos_remedy()}"
     direction = "outgoing" if refusals & {errno.EPERM, errno.EACCES} else "incoming"
     return (
         f"this machine's firewall drops {direction} multicast DNS. Allow UDP port 5353: `sudo ufw allow 5353/udp`, or "
