@@ -17,6 +17,9 @@ from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.service import DRAIN_SECONDS, Sessions
 from meshinfer.serving.this_node import ThisNode
 
+JUST_USED_SECONDS = 2.0
+"""A seat counts as working for this long after a session, so that polling once a second misses no short answer."""
+
 
 class Serving(NamedTuple):
     """This node's seats, the placing of instances, and the sessions of requests that arrive here."""
@@ -38,6 +41,18 @@ class Serving(NamedTuple):
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels), Demand(this_node, client, seats.sessions)
         return cls(this_node, seats, planner, client, channels, sessions, demand)
+
+    def is_working(self) -> bool:
+        """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
+        if self.sessions.count or self.seats.has_sessions:
+            return True
+        own = {seat.instance_id for seat in self.this_node.own_card().seats}
+        idle = (self.seats.idle_seconds(instance_id) for instance_id in own)
+        if any(seconds is not None and seconds < JUST_USED_SECONDS for seconds in idle):
+            return True
+        return bool(own) and any(
+            each.instance_id in own and each.state in ("placing", "loading") for each in self.this_node.instances()
+        )
 
     async def leave(self, reason: str) -> None:
         """Accept no new work, hand this node's seats over, wait for running answers, then free the remaining seats.

@@ -1,4 +1,4 @@
-"""Whether this machine falls asleep while others use it: its layers then move to other nodes."""
+"""Whether this machine falls asleep while others need it: its layers then move to other nodes."""
 
 from __future__ import annotations
 
@@ -8,26 +8,34 @@ import subprocess
 import sys
 
 from meshinfer.cli.doctor.finding import Finding
+from meshinfer.serving.machine.awake import inhibitors
 
 _ASK_SECONDS = 5.0
 _GNOME = "org.gnome.settings-daemon.plugins.power"
 _MAC_SLEEP = re.compile(r"^\s*sleep\s+(\d+)", re.MULTILINE)
 
 
-def sleep() -> Finding | None:
-    """None if the system does not tell."""
+def sleep(stay_awake: bool = True) -> Finding | None:
+    """None if the system does not tell. `stay_awake` is the setting."""
     if sys.platform == "darwin":
         minutes = minutes_of_macos(_answer("pmset", "-g"))
-        do = "start the agent with `caffeinate -is meshinfer up` while others need this machine"
+        tool, do = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
     else:
         names = ("sleep-inactive-ac-type", "sleep-inactive-ac-timeout")
         minutes = minutes_of_gnome(*(_answer("gsettings", "get", _GNOME, name) for name in names))
-        do = "switch Automatic Suspend off in Settings > Power while others need this machine"
+        tool, do = "gnome-session-inhibit", "switch Automatic Suspend off in Settings > Power"
     if minutes is None:
         return None
     if minutes == 0:
         return Finding("sleep", "this machine stays awake while it is plugged in")
-    return Finding("sleep", f"this machine falls asleep after {minutes} min without input", do, "notice")
+    text = f"this machine falls asleep after {minutes} min without input"
+    if all(command[0] != tool for command in inhibitors()):
+        return Finding("sleep", f"{text}, even during an answer", f"{do} while others need this machine", "notice")
+    if not stay_awake:
+        do = "`meshinfer config set stay_awake true` keeps it awake during answers"
+        return Finding("sleep", f"{text}, even during an answer", do, "notice")
+    do = f"if others need this machine between answers too, {do}"
+    return Finding("sleep", f"{text}, but not during an answer while its lid is open", do, "notice")
 
 
 def minutes_of_macos(answer: str) -> int | None:
