@@ -1,9 +1,11 @@
-"""Adds to meshinfer's wheel what is not in a clone's package: libp2p, and the CPU kernels that `scripts/wheel` has compiled."""
+"""Adds to meshinfer's wheel what the repository does not hold: bundled libraries, and CPU kernels from `scripts/wheel`."""
 
 from __future__ import annotations
 
+import platform
+import runpy
+import sys
 import tempfile
-import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +17,25 @@ class WheelContents(BuildHookInterface):
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Called before the wheel is written."""
-        if version == "editable":
-            return  # meshinfer/transport/vendored.py unpacks libp2p, and the agent compiles the kernels
+        if sys.platform == "darwin" and platform.machine() != "arm64":
+            # pip would only say that it finds no version of mlx.
+            sys.exit(
+                f"{sys.executable} is a Python for Intel processors, and MLX needs one for Apple silicon. "
+                "Install one from python.org, or with Homebrew in /opt/homebrew."
+            )
+        project = Path(self.root)
         self._scratch = tempfile.TemporaryDirectory()
-        scripts = Path(self.root, "scripts")
-        with zipfile.ZipFile(next((scripts / "libp2p").glob("*.whl"))) as libp2p:
-            files = [name for name in libp2p.namelist() if name.startswith("libp2p")]  # it has examples, too
-            libp2p.extractall(self._scratch.name, files)
-        build_data["force_include"][self._scratch.name] = "meshinfer/_vendor"
-        kernels = sorted(Path(self.root, "build", "kernels").glob("*.so"))
+        target = project if version == "editable" else Path(self._scratch.name)
+        bundled = runpy.run_path(str(project / "scripts" / "bundled.py"))  # this directory is not on sys.path
+        try:
+            bundled["unpack_all"](project, target)
+        except bundled["CannotFetch"] as error:
+            sys.exit(str(error))
+        if version == "editable":
+            return  # the agent compiles the kernels
+        for directory in (bundled["PYTHON_LIBRARIES"], bundled["PAGE_LIBRARIES"]):
+            build_data["force_include"][str(target / directory)] = directory
+        kernels = sorted((project / "build" / "kernels").glob("*.so"))
         if kernels:
             build_data["force_include"] |= {str(path): f"meshinfer/engine/cpu/{path.name}" for path in kernels}
             # It fits every Python on one kind of processor, and the systems that MLX's own wheel fits.
@@ -32,6 +44,5 @@ class WheelContents(BuildHookInterface):
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Called after the wheel was written."""
-        del build_data, artifact_path
-        if version != "editable":
-            self._scratch.cleanup()
+        del version, build_data, artifact_path
+        self._scratch.cleanup()

@@ -84,12 +84,12 @@ class PageApi:
         """The page for people, if the client accepts HTML; a greeting for clients of Ollama otherwise."""
         if "text/html" not in request.headers.get("accept", ""):
             return PlainTextResponse(OLLAMA_GREETING, headers={"cache-control": "no-cache", "vary": "accept"})
-        return self._respond(request, "index.html")
+        return self._document(request, "index.html")
 
     @described(media_types=("text/html",))
     async def _docs(self, request: Request) -> Response:
         """A page that shows this description."""
-        return self._respond(request, "docs.html")
+        return self._document(request, "docs.html")
 
     @described(media_types=("text/html", "text/css", "text/javascript", "image/svg+xml", "text/plain"))
     async def _file(self, request: Request) -> Response:
@@ -99,6 +99,12 @@ class PageApi:
         if name.startswith(self._folder):
             response.headers["cache-control"] = _FOR_GOOD
         return response
+
+    def _document(self, request: Request, name: str) -> Response:
+        if "vendor/preact.js" not in self._files:  # a clone that was updated, but not installed again
+            remedy = "Run ./scripts/install in the clone, and restart the agent."
+            return PlainTextResponse(f"The page's libraries are missing. {remedy}", status_code=503)
+        return self._respond(request, name)
 
     def _respond(self, request: Request, name: str) -> Response:
         file = self._files.get(name)

@@ -18,7 +18,7 @@ INSTALL_SECONDS = 900
 PACKAGES = "ca-certificates,git,pipx,python3-venv"
 NETWORK = ("/etc/resolv.conf", "/etc/hosts", "/etc/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
 """Files with which this machine reaches a package index."""
-SETTINGS = ("PIP_", "UV_", "HTTP_", "HTTPS_", "NO_", "SSL_")
+SETTINGS = ("PIP_", "UV_", "HTTP_", "HTTPS_", "NO_", "SSL_", "NPM_CONFIG_", "npm_config_")
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 import trio
 from api_server import ASK, Server, running
 
+from meshinfer.api import page as page_module
 from meshinfer.api.backend import MemberEntry
 from meshinfer.base.ids import NodeId
 
@@ -105,3 +107,12 @@ async def test_the_join_code_is_only_for_those_who_may_use_the_api(tmp_path: Pat
     async with running(tmp_path, api_host="0.0.0.0", api_without_key=True) as server:
         local = Server(server.backend, server.url.replace("0.0.0.0", "127.0.0.1"))
         assert (await local.http("POST", "/invitation")).status_code == 403
+
+
+async def test_a_clone_without_the_pages_libraries_names_the_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    read = page_module._read
+    monkeypatch.setattr(page_module, "_read", lambda directory, prefix="": [] if prefix else read(directory))
+    async with running(tmp_path) as server:
+        page = await server.http("GET", "/", headers={"accept": "text/html"})
+    assert page.status_code == 503
+    assert "./scripts/install" in page.text

@@ -1,18 +1,20 @@
-"""Every process finds the copy of libp2p that comes with meshinfer, also if several processes unpack it at once."""
+"""Every process finds the copy of libp2p that comes with meshinfer."""
 
 from __future__ import annotations
 
 import importlib
 import sys
 import tomllib
-from concurrent.futures import ThreadPoolExecutor
 from importlib import metadata
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 
+from meshinfer.base.errors import MeshinferError
 from meshinfer.transport import vendored
+
+PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))
 
 
 @pytest.fixture
@@ -20,38 +22,28 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A clone in which nothing is unpacked yet, and a process without libp2p."""
     for name in [name for name in sys.modules if name.partition(".")[0] == "libp2p"]:
         monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "path", [path for path in sys.path if path != str(vendored.VENDORED)])
     monkeypatch.setattr(vendored, "VENDORED", tmp_path / "_vendor")
     return tmp_path
 
 
-def test_processes_that_start_together_unpack_it_once(clone: Path) -> None:
-    with ThreadPoolExecutor(3) as pool:
-        for task in [pool.submit(vendored.find_libp2p) for _ in range(3)]:
-            task.result()
-    assert sys.path[0] == str(clone / "_vendor")
-    assert metadata.version("libp2p") == vendored.PIN
-    assert {path.name for path in (clone / "_vendor").iterdir()} == {"libp2p", f"libp2p-{vendored.PIN}.dist-info"}
-
-
-def test_another_version_is_replaced(clone: Path) -> None:
-    (clone / "_vendor" / "libp2p-0.7.0.dist-info").mkdir(parents=True)
+def test_the_bundled_version_is_the_declared_one() -> None:
     vendored.find_libp2p()
-    assert not (clone / "_vendor" / "libp2p-0.7.0.dist-info").exists()
-    assert (clone / "_vendor" / "libp2p").is_dir()
+    assert (
+        metadata.version("libp2p")
+        == vendored.PIN
+        == PROJECT["tool"]["meshinfer"]["bundled"]["pypi"]["libp2p"]["version"]
+    )
 
 
-def test_a_clone_that_cannot_be_written_gives_it_too(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (clone / "file").write_text("")
-    monkeypatch.setattr(vendored, "VENDORED", clone / "file" / "_vendor")
-    vendored.find_libp2p()
-    assert sys.path[0].endswith(".whl")
-    assert metadata.version("libp2p") == vendored.PIN
+def test_a_clone_that_was_never_installed_names_the_remedy_and_unpacks_nothing(clone: Path) -> None:
+    with pytest.raises(MeshinferError, match="scripts/install"):
+        vendored.require_libp2p()
+    assert not list(clone.iterdir())
 
 
 def test_requirements_are_those_of_libp2p_without_what_has_to_be_compiled() -> None:
-    with (Path(__file__).parents[2] / "pyproject.toml").open("rb") as file:
-        ours = {Requirement(line).name for line in tomllib.load(file)["project"]["dependencies"]}
+    ours = {Requirement(line).name for line in PROJECT["project"]["dependencies"]}
     vendored.find_libp2p()
     lines = [Requirement(line) for line in metadata.requires("libp2p") or ()]
     theirs = {line.name for line in lines if line.marker is None or line.marker.evaluate({"extra": ""})}
