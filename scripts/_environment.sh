@@ -4,30 +4,53 @@
 # Sourced by demo, test and check, which call `environment runtime` or `environment dev` and then
 # use "$PYTHON". Plain POSIX sh: it must run on a machine that has Python and nothing of ours.
 #
-# A stamp in the environment names what it was made from (this folder, the Python, pyproject.toml),
+# A stamp in the environment names what it was made from (this folder, the Python, the requirements),
 # so that a second run costs one comparison and not a conversation with a package index. The machine's
 # own configuration of pip (mirrors, certificates, caches) stays in force, except for where it installs.
 #
-#   MESHINFER_VENV     another place for the environment than .venv
+#   MESHINFER_VENV     another place for the environment than .venv (on macOS: see _default_venv)
 #   MESHINFER_PYTHON   the Python to make it with, instead of the first fitting one
 
 say() { printf '%s\n' "$*" >&2; }
 
+system=$(uname -s)
+
+# In a terminal that runs under Rosetta, every Python would start as an Intel program.
+if [ "$system" = Darwin ] && [ "$(sysctl -n sysctl.proc_translated 2>/dev/null)" = 1 ]; then
+    exec arch -arm64 /bin/sh "$0" "$@"
+fi
+
 # --- Python ------------------------------------------------------------------------------------
 
-_fits() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
+_is_recent() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; }
+
+# MLX has no wheel for an Intel Python on macOS, such as that of a Homebrew or Anaconda migrated from an older Mac.
+_fits() {
+    _is_recent "$1" && { [ "$system" != Darwin ] || [ "$("$1" -c 'import platform; print(platform.machine())')" = arm64 ]; }
+}
 
 _find_python() {
     # The system's choice first. Newer ones last: a new Python waits months for everybody's wheels.
-    for candidate in ${MESHINFER_PYTHON:-python3 python3.13 python3.12 python3.11 python3.14}; do
-        if command -v "$candidate" >/dev/null 2>&1 && _fits "$candidate"; then
+    if [ -n "${MESHINFER_PYTHON:-}" ]; then
+        set -- "$MESHINFER_PYTHON"
+    else
+        set -- python3 python3.13 python3.12 python3.11 python3.14
+        if [ "$system" = Darwin ]; then # these may come after an Intel Python on the PATH
+            set -- "$@" /opt/homebrew/bin/python3.1[1-9] /Library/Frameworks/Python.framework/Versions/3.1*/bin/python3
+        fi
+    fi
+    found=$("$1" --version 2>/dev/null || echo none) needed="Python 3.11 or newer"
+    for candidate in "$@"; do
+        if _fits "$candidate"; then
             command -v "$candidate"
             return
+        elif _is_recent "$candidate"; then
+            found="$(command -v "$candidate"), which is for Intel processors" needed="a Python for Apple silicon"
         fi
     done
-    say "meshinfer needs Python 3.11 or newer; found: $(python3 --version 2>/dev/null || echo none)."
-    case "$(uname -s)" in
-        Darwin) say "Install one with:   brew install python@3.12      (or from https://www.python.org/downloads/)" ;;
+    say "meshinfer needs $needed; found: $found."
+    case "$system" in
+        Darwin) say "Install one from https://www.python.org/downloads/, or with:   /opt/homebrew/bin/brew install python@3.13" ;;
         *) say "Install one with your package manager: apt-get install python3.11, dnf install python3.12, …" ;;
     esac
     say "To use one that is not on the PATH:   MESHINFER_PYTHON=/path/to/python3 $0"
@@ -88,12 +111,25 @@ _prepare_linux() {
     fi
 }
 
+# Said here, since pip would only say "no matching distribution".
+_check_mac() {
+    if [ "$(uname -m)" != arm64 ]; then
+        say "MLX, the engine, needs a Mac with Apple silicon; this one has an Intel processor. It can serve under Linux."
+        return 1
+    fi
+    release=$(sw_vers -productVersion)
+    if [ "${release%%.*}" -lt 14 ]; then
+        say "MLX, the engine, needs macOS 14 or newer; this Mac has $release. Update it in System Settings."
+        return 1
+    fi
+}
+
 # The tests of the page need a Chromium. Without one they are skipped.
 _prepare_browser() {
     for program in chromium chromium-browser google-chrome google-chrome-stable; do
         if command -v "$program" >/dev/null 2>&1; then return; fi
     done
-    if [ "$(uname -s)" = Linux ]; then
+    if [ "$system" = Linux ]; then
         _install_system "Chromium (for the tests of the page)" "chromium fonts-dejavu-core" chromium chromium ||
             say "Going on without it."
     fi
@@ -101,7 +137,27 @@ _prepare_browser() {
 
 # --- the environment ---------------------------------------------------------------------------
 
-_stamp_text() { printf '%s %s %s\n' "$root" "$("$venv/bin/python" -V 2>&1)" "$(cksum <"$root/pyproject.toml")"; }
+# In Desktop and Documents, iCloud marks all files below a dot-folder as hidden. Python skips a hidden .pth file, on which
+# the editable installation depends. So a Mac keeps the environment outside the checkout, and .venv links to it.
+_default_venv() {
+    if [ "$system" = Darwin ]; then
+        printf '%s\n' "$HOME/Library/meshinfer/venv-$(printf %s "$root" | cksum | cut -d ' ' -f 1)"
+    else
+        printf '%s\n' "$root/.venv"
+    fi
+}
+
+_stamp_text() {
+    # __init__.py has the version, which the installation records.
+    sources=$(cd "$root" && cat pyproject.toml requirements-dev.txt meshinfer/__init__.py | cksum)
+    printf '%s %s %s\n' "$root" "$("$PYTHON" -V 2>&1)" "$sources"
+}
+
+# A stamp outlives a lost .pth file, and `git clean -X`, which deletes the bundled libraries.
+_is_whole() {
+    [ -d "$root/meshinfer/_vendor/libp2p" ] && [ -f "$root/meshinfer/api/web/vendor/preact.js" ] &&
+        "$PYTHON" -I -c 'import meshinfer' 2>/dev/null
+}
 
 # pip into this environment, also where it is told to install elsewhere for this user.
 _pip() {
@@ -112,41 +168,58 @@ _pip() {
 _is_current() {
     for kind in "$@"; do
         if [ -x "$venv/bin/python" ] && [ "$(cat "$venv/.meshinfer-$kind" 2>/dev/null)" = "$(_stamp_text)" ]; then
-            return 0
+            _is_whole
+            return
         fi
     done
     return 1
 }
 
+# usage: _install runtime|dev
+_install() {
+    if [ "$1" = runtime ]; then
+        _pip install -e "$root"
+    else
+        _pip install --require-hashes --no-deps -r "$root/requirements-dev.txt" && _pip install -e "${root}[dev]"
+    fi
+}
+
 # usage: environment runtime|dev   →   PYTHON is the environment's interpreter
 environment() {
     root=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
-    venv=${MESHINFER_VENV:-$root/.venv}
+    venv=${MESHINFER_VENV:-$(_default_venv)}
     PYTHON=$venv/bin/python
     export PYTHON
     # What suffices for the tests suffices for the demo.
-    if [ "$1" = dev ]; then wanted="dev" extras="[dev]"; else wanted="dev runtime" extras=""; fi
+    if [ "$1" = dev ]; then wanted="dev"; else wanted="dev runtime"; fi
     # shellcheck disable=SC2086
     if _is_current $wanted; then return; fi
 
+    if [ "$system" = Darwin ]; then _check_mac || return 1; fi
     base=$(_find_python) || return 1
     log=$(mktemp) || return 1
     trap 'rm -f "$log"' EXIT
-    if [ "$(uname -s)" = Linux ]; then _prepare_linux "$base" || return 1; fi
+    if [ "$system" = Linux ]; then _prepare_linux "$base" || return 1; fi
     if ! { _fits "$PYTHON" && "$PYTHON" -m pip --version; } >/dev/null 2>&1; then
         say "Making a virtual environment in $venv with $("$base" --version)"
         "$base" -m venv --clear "$venv" || return 1
     fi
+    if [ -z "${MESHINFER_VENV:-}" ] && [ "$venv" != "$root/.venv" ]; then
+        if [ -f "$root/.venv/.meshinfer-runtime" ] || [ -f "$root/.venv/.meshinfer-dev" ]; then
+            [ -L "$root/.venv" ] || say "The environment is in $venv now; $root/.venv can be deleted."
+        fi
+        if [ -L "$root/.venv" ] || [ ! -e "$root/.venv" ]; then ln -sfn "$venv" "$root/.venv"; fi
+    fi
     say "Installing meshinfer and what it needs (the first time takes a minute or two)"
     rm -rf "$root/meshinfer.egg-info" # of an earlier version: Python would read old requirements there
-    if ! _pip install -e "$root$extras" >"$log" 2>&1; then
+    if ! _install "$1" >"$log" 2>&1; then
         tail -n 40 "$log" >&2
         say "pip could not install everything; its last messages are above. Start again once the cause is gone:"
         say "what is already there is kept."
         return 1
     fi
     if [ "$1" = dev ]; then _prepare_browser; fi
-    # Compiles the CPU kernels and unpacks libp2p, once; what computes here is told by `meshinfer up`.
+    # Compiles the CPU kernels, once; what computes here is told by `meshinfer up`.
     say "Preparing the engine (the first time takes half a minute)"
     if ! { "$PYTHON" -P -m meshinfer.runner accelerator && "$PYTHON" -P -c 'import meshinfer.transport.libp2p'; } \
         >"$log" 2>&1; then

@@ -11,14 +11,17 @@ say() { printf '%s\n' "$*" >&2; }
 
 # The Python for which the wheels were built comes first: some fit no other.
 find_python() {
+    # MLX has no wheel for an Intel Python on macOS.
+    fits='import platform, sys, venv
+sys.exit(sys.version_info < (3, 11) or (sys.platform, platform.machine()) == ("darwin", "x86_64"))'
     for candidate in "python$built_for" "$(uv python find --offline "$built_for" 2>/dev/null || true)" \
-        python3 python3.11 python3.12 python3.13 python3.14; do
-        if [ -n "$candidate" ] && "$candidate" -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+        python3 python3.11 python3.12 python3.13 python3.14 /opt/homebrew/bin/python3.1[1-9]; do
+        if [ -n "$candidate" ] && "$candidate" -c "$fits" 2>/dev/null; then
             printf '%s' "$candidate"
             return
         fi
     done
-    say "This laptop has no Python 3.11 or newer. It needs Python $built_for, as the other laptop has."
+    say "This laptop has no Python 3.11 or newer for its processor. It needs Python $built_for, as the other laptop has."
     exit 1
 }
 
