@@ -1,7 +1,7 @@
 """Makes a wheel with compiled CPU kernels: dist/meshinfer-VERSION-py3-none-manylinux_2_35_PROCESSOR.whl.
 
 It has a library for each level of the processor family, and `meshinfer up` chooses one. For another family than this machine's
-it needs a cross compiler, such as Debian's `g++-aarch64-linux-gnu`.
+it needs a cross compiler, such as Debian's `g++-aarch64-linux-gnu`. `--processor any` makes the wheel without kernels, for macOS.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import zipfile
 from importlib import metadata
 from pathlib import Path
 
+import meshinfer
 from meshinfer.engine.cpu.build import LEVELS, CannotBuild, Target, compile_library
 
 ROOT = Path(__file__).parents[1]
@@ -30,13 +31,25 @@ NEWEST = {b"GLIBC_2": 35, b"GLIBCXX_3.4": 30}
 def main() -> None:
     """Compile the kernels, then make the wheel."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--processor", choices=LEVELS, default=platform.machine(), help="default: this machine's")
+    native = platform.machine() if platform.machine() in LEVELS else "any"
+    parser.add_argument("--processor", choices=[*LEVELS, "any"], default=native, help="default: this machine's")
     processor: str = parser.parse_args().processor
+    shutil.rmtree(KERNELS, ignore_errors=True)
+    KERNELS.mkdir(parents=True)
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+    try:
+        if processor != "any":
+            _compile_kernels(processor)
+        subprocess.run([*pip, "wheel", "--quiet", "--no-deps", "--wheel-dir", "dist", "."], cwd=ROOT, check=True)
+    finally:
+        shutil.rmtree(KERNELS)  # the next `pip install .` makes a wheel for any machine
+    print(*(ROOT / "dist").glob(f"meshinfer-{meshinfer.__version__}-*{processor}.whl"))
+
+
+def _compile_kernels(processor: str) -> None:
     compiler = "g++" if processor == platform.machine() else f"{processor}-linux-gnu-g++"
     if shutil.which(compiler) is None:
         sys.exit(f"{compiler} is missing")
-    shutil.rmtree(KERNELS, ignore_errors=True)
-    KERNELS.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as scratch:
         mlx = _fetch_mlx(processor, Path(scratch))
         for level in LEVELS[processor]:
@@ -48,12 +61,6 @@ def main() -> None:
                 sys.exit(str(error))
             _refuse_newer_systems(Path(scratch, target.compiled.name))
             shutil.move(Path(scratch, target.compiled.name), KERNELS)
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-    try:
-        subprocess.run([*pip, "wheel", "--quiet", "--no-deps", "--wheel-dir", "dist", "."], cwd=ROOT, check=True)
-    finally:
-        shutil.rmtree(KERNELS)  # the next `pip install .` makes a wheel for any machine
-    print(*(ROOT / "dist").glob(f"meshinfer-{metadata.version('meshinfer')}-*_{processor}.whl"))
 
 
 def _fetch_mlx(processor: str, scratch: Path) -> Path:
