@@ -17,6 +17,7 @@ Modules that use MLX are imported inside functions here, because `prepare_proces
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import json
 import logging
@@ -35,7 +36,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
-from meshinfer.base.errors import BadInput, MeshinferError, ProtocolError
+from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import end_with_a_starved_thread
 from meshinfer.engine.platform import Platform, prepare_process
@@ -151,10 +152,14 @@ def be_seat(connection: socket.socket) -> NoReturn:
     agent.start(_AgentMessages(mailbox, agent, first, files_stored).obey)
     try:
         platform = prepare_process(only_models=True)
-        _import_engine()
-        _work(platform, first.get(), mailbox, progress, agent, files_stored)
+        from meshinfer.engine.memory import reporting_out_of_memory  # noqa: PLC0415 - after prepare_process
+
+        with reporting_out_of_memory():
+            _import_engine()
+            _work(platform, first.get(), mailbox, progress, agent, files_stored)
     except MeshinferError as error:
-        agent.send(RunnerFailed(error.code, error.what[:2048], error.expected[:512], error.do[:512]))
+        peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
+        agent.send(RunnerFailed(error.code, error.what[:2048], error.expected[:512], error.do[:512], peak_bytes))
     except Exception as error:  # noqa: BLE001 - any error ends this process, and the agent must learn which
         traceback.print_exc()
         agent.send(RunnerFailed("internal", f"{type(error).__name__}: {error}"[:2048]))
@@ -226,7 +231,7 @@ def _work(
     log.info("seat %d computes on %s, %s", load.seat_index, platform.accelerator, platform.blas)
     progress.timer = platform.timer
     from meshinfer.engine.loader import load_seat  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.memory import bound_freed_buffers, read_memory  # noqa: PLC0415
+    from meshinfer.engine.memory import bound_freed_buffers, read_memory, wire_weights  # noqa: PLC0415
     from meshinfer.engine.stepping import Stepper  # noqa: PLC0415
     from meshinfer.pipeline.first_stage import max_step_tokens  # noqa: PLC0415
     from meshinfer.pipeline.seat_loop import SeatLoop  # noqa: PLC0415
@@ -253,8 +258,17 @@ def _work(
         max_tokens=max_step_tokens(load),
         context_tokens=load.placement.context_tokens,
     )
+    weight_bytes = read_memory().active
+
+    def drop_draft() -> None:
+        stepper.draft = None
+        gc.collect()
+        wire_weights(weight_bytes)  # otherwise KV caches would be wired in its place
+
     if load.draft_path:
         stepper.draft = _load_draft(platform, load, loaded, agent)
+        if stepper.draft is None:
+            drop_draft()
     memory = read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
     size = str(stepper.vocab_size)
@@ -275,8 +289,8 @@ def _work(
         )
         load.placement.validate()
         after = load.placement
-        if not after.draft:
-            stepper.draft = None
+        if not after.draft and stepper.draft is not None:
+            drop_draft()
         if (_share(load), after.model_digest) != (share, before.model_digest):
             raise ProtocolError(
                 f"a rebinding of layers and rank {share} to {_share(load)}",

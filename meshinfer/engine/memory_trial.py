@@ -1,8 +1,8 @@
 """Measures how much memory the engine can allocate, by allocating it.
 
-The available memory that the operating system reports is an estimate, and engines have limits of their own: a Mac's GPU
-gets two thirds to three quarters of the memory, a container has the limit of its control group. So the engine allocates
-blocks and writes to them, in large steps, until it has the requested amount or an allocation fails.
+The available memory that the operating system reports is an estimate, and a process may have limits of its own. So the engine
+allocates blocks and writes to them, in large steps, until it has the requested amount or an allocation fails. Agents ask for
+this only on Linux CPUs: GPUs report their limits.
 
 The trial must do no harm. It stops before the machine runs out of memory, when the machine begins to swap, and after a
 limited time, since writing 20 GB takes seconds. The caller must not request more than the control group allows, because

@@ -10,9 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 
-import psutil
-
-from meshinfer.base.process_memory import peak_resident_bytes
+from meshinfer.base.process_memory import peak_resident_bytes, resident_bytes
 from meshinfer.pipeline.step_timeout import context_factor
 from meshinfer.wire.runner_control import Heartbeat
 
@@ -106,9 +104,7 @@ class RunnerCounters:
 
     def heartbeat(self) -> Heartbeat:
         own = {name: getattr(self, name) for name in _REPORTED}
-        return Heartbeat(
-            **own, resident_bytes=psutil.Process().memory_info().rss, peak_process_bytes=peak_resident_bytes()
-        )
+        return Heartbeat(**own, resident_bytes=resident_bytes(), peak_process_bytes=peak_resident_bytes())
 
 
 _REPORTED = {field.name for field in fields(Heartbeat)} - {"resident_bytes", "peak_process_bytes"}

@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from meshinfer.base.errors import PeerLost
+from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
 from meshinfer.testing.exact_answers import exact_token
@@ -64,6 +64,7 @@ from meshinfer.wire.runner_control import (
     LoadSeat,
     OriginGone,
     Rebind,
+    RunnerFailed,
     RunnerMessage,
     StopRunner,
     TakeConnection,
@@ -352,6 +353,11 @@ class FakeRunner:
         self._outbox_send.close()
         for channel in self.channels:
             channel.hang_up()
+
+    def run_out_of_memory(self, peak_bytes: int) -> None:
+        """End the process as after a failed allocation."""
+        self._say(RunnerFailed(OutOfMemory.code, "the device ran out of memory", peak_engine_bytes=peak_bytes))
+        self.die("out of memory")
 
     def large_frame_came(self, seat: int, byte_count: int, seconds: float) -> None:
         """Simulate the arrival of a large frame from that seat, which the runner reports to its agent."""

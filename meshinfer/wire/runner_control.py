@@ -136,7 +136,7 @@ class Loaded:
     active_bytes: Annotated[int, at_least(0)]
     """Memory in use according to the engine."""
     resident_bytes: Annotated[int, at_least(0)]
-    """Memory in use according to the kernel (RSS)."""
+    """Memory in use according to the kernel."""
     seconds: Annotated[float, finite(0)]
 
 
@@ -220,6 +220,8 @@ class RunnerFailed:
     what: Annotated[str, sized(0, 2048)]
     expected: Annotated[str, sized(0, 512)] = ""
     do: Annotated[str, sized(0, 512)] = ""
+    peak_engine_bytes: Annotated[int, at_least(0)] = 0
+    """After `out_of_memory`: the most that its arrays have taken."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,17 +5,22 @@ from __future__ import annotations
 import gc
 import io
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
 import pytest
+from pipeline_kit import EPOCH, INSTANCE, LAYERS, RunnerUnderTest, write_tiny_llama
 from tiny_models import write_model
 
 from meshinfer.base.errors import CorruptModel, OutOfMemory
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.engine import memory
 from meshinfer.engine.loader import load_seat
+from meshinfer.topology.placement import Placement, Seat
+from meshinfer.wire.runner_control import Loaded, LoadSeat, RunnerFailed
 
 
 class Metal:
@@ -116,6 +121,36 @@ def test_a_failed_allocation_is_no_damaged_model(
     with pytest.raises(OutOfMemory, match="ran out of memory") as raised:
         load_seat(model, 0, None, computes_float32=False)
     assert raised.value.peak_bytes == mx.get_peak_memory()
+
+
+FAILING_RUNNER = """
+from meshinfer import runner
+runner.prepare_process(only_models=True)
+from meshinfer.engine.stepping import Stepper
+def fail(*_):
+    raise RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory")
+Stepper.warm_up = fail
+runner.main()
+"""
+
+
+def test_a_runner_reports_a_failed_allocation_in_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    model, start = write_tiny_llama(tmp_path / "tiny"), subprocess.Popen
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            subprocess, "Popen", lambda words, **more: start([words[0], "-c", FAILING_RUNNER, *words[3:]], **more)
+        )
+        runner = RunnerUnderTest()
+    try:
+        placement = Placement(
+            ModelId("tiny"), "digest", LAYERS, "pipeline", "libp2p", 256, 4, (Seat(NodeId("a"), 0, LAYERS),)
+        )
+        runner.send(LoadSeat(str(model), INSTANCE, EPOCH, placement, 0, "127.0.0.1", 16, 0))
+        failed: RunnerFailed = runner.wait_for(RunnerFailed)
+        assert failed.code == "out_of_memory", failed
+        assert failed.peak_engine_bytes >= runner.wait_for(Loaded).active_bytes > 0
+    finally:
+        runner.close()
 
 
 def test_a_failed_read_is_still_a_damaged_model(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,11 +10,13 @@ from typing import Any
 import pytest
 import trio
 
+from meshinfer.base.ids import InstanceId, PlacementId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.config import Settings
-from meshinfer.serving.machine.usable_memory import UsableMemory, children_bytes, unlisted_bytes
+from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS, UsableMemory, children_bytes, unlisted_bytes
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.cluster import at_once
+from meshinfer.topology.card import SeatReport
 from meshinfer.wire.runner_control import Heartbeat
 
 pytestmark = pytest.mark.usefixtures("_without_threads")
@@ -29,19 +31,29 @@ class Machine:
     """A machine of 32 GiB, whose agent has started with `usable` and a reserve of a half."""
 
     def __init__(
-        self, nursery: trio.Nursery, usable: int = 4 * GIB, device: int | None = None, **settings: Any
+        self,
+        nursery: trio.Nursery,
+        usable: int = 4 * GIB,
+        device: int | None = None,
+        *,
+        wired_limit: int = 0,
+        is_discrete: bool = False,
+        **settings: Any,
     ) -> None:
-        self.available, self.held = 2 * usable, 0
+        self.available, self.held, self.wired_limit, self.gpu_free = 2 * usable, 0, wired_limit, device
+        self.heartbeats: list[Heartbeat] = []
         self.card = node_card("a", usable, memory_total_bytes=32 * GIB)
         self.announced: list[int] = []
         self.memory = UsableMemory(
             Settings(memory_reserve=0.5, **settings),
             lambda: self.card,
             self.announce,
-            tuple,
+            lambda: self.heartbeats,
             device,
             available=lambda: self.available,
             held=lambda: self.held,
+            gpu_free=(lambda: self.gpu_free) if is_discrete else None,
+            wired_limit=lambda: self.wired_limit,
         )
         nursery.start_soon(self.memory.run)
 
@@ -98,6 +110,56 @@ async def test_the_limits_of_the_device_and_the_engine_stay(nursery: trio.Nurser
     machine.memory.limit(5 * GIB)
     await machine.has(31 * GIB)
     assert machine.announced == [6 * GIB, 5 * GIB]
+
+
+@pytest.mark.parametrize(
+    ("settings", "offers"),
+    [({}, [6 * GIB, 14 * GIB, 6 * GIB]), ({"memory_limit_bytes": 20 * GIB}, [12 * GIB, 20 * GIB, 12 * GIB])],
+)
+async def test_a_macs_wired_limit_is_followed(
+    settings: dict[str, Any], offers: list[int], nursery: trio.Nursery, autojump_clock
+) -> None:
+    machine = Machine(nursery, device=12 * GIB, **settings)
+    for machine.wired_limit in (0, 28 * GIB, 0):
+        await machine.has(30 * GIB)
+    assert machine.announced == offers
+
+
+async def test_a_wired_limit_that_is_reset_no_longer_counts(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery, usable=14 * GIB, device=28 * GIB, wired_limit=28 * GIB)
+    machine.wired_limit = 0
+    await machine.has(30 * GIB)
+    assert machine.announced == [32 * GIB // 3]
+
+
+async def test_a_discrete_gpu_offers_its_own_memory(nursery: trio.Nursery, autojump_clock) -> None:
+    machine = Machine(nursery, device=8 * GIB, is_discrete=True)
+    machine.gpu_free = 24 * GIB  # a game has ended
+    await machine.has(GIB, 30)
+    seat = SeatReport(InstanceId("i"), 1, PlacementId("p"), 0, "loading")
+    machine.card, machine.gpu_free = replace(machine.card, seats=(seat,)), 14 * GIB
+    await machine.has(GIB, 60)
+    machine.card = replace(machine.card, seats=(replace(seat, state="ready"),))
+    machine.heartbeats = [Heartbeat(0, 0.0, 0, 0, 10 * GIB, 0, GIB, 0.0, 0)]
+    await machine.has(GIB, 60)
+    machine.gpu_free = None  # the driver does not answer
+    await machine.has(GIB, 60)
+    machine.gpu_free = 2 * GIB
+    await machine.has(GIB, 30)
+    assert machine.announced == [12 * GIB, 6 * GIB]
+
+
+@pytest.mark.parametrize("limit", [0, 4 * GIB])
+async def test_a_failed_allocation_lowers_the_offer_for_a_while(
+    limit: int, nursery: trio.Nursery, autojump_clock
+) -> None:
+    machine = Machine(nursery, memory_limit_bytes=limit)
+    machine.memory.ran_out(3 * GIB)
+    assert machine.announced == [3 * GIB]
+    await trio.sleep(OUT_OF_MEMORY_SECONDS - 1)
+    assert machine.announced == [3 * GIB]
+    await trio.sleep(10)
+    assert machine.announced == [3 * GIB, 4 * GIB]
 
 
 async def test_a_shortage_under_loaded_models_is_reported_once(

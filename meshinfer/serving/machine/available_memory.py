@@ -3,6 +3,8 @@
 In a container or a systemd unit with a limit, `/proc/meminfo` shows the whole machine; what counts is the process's
 control group and every group above it. A group over its limit kills processes instead of refusing memory, or slows them down
 until they stand still (systemd's MemoryHigh), so the limit must be known before anything is allocated. Both versions of Linux's control groups are read; other systems have none.
+
+On macOS, the whole file cache counts as available.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import ctypes
 import mmap
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -18,6 +21,7 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
+from meshinfer.base.units import MIB
 
 _UNLIMITED = 2**60
 """Version 1 reports "no limit" as a number near 2**63."""
@@ -44,9 +48,20 @@ def reclaimable_on_macos(statistics: Sequence[int], page_bytes: int) -> int:
 def _mach_statistics() -> list[int]:
     """The words of `vm_statistics64`; zeros if the call fails."""
     words, count = (ctypes.c_uint32 * _HOST_VM_INFO64_COUNT)(), ctypes.c_uint32(_HOST_VM_INFO64_COUNT)
-    system, host = _mach_host()
-    system.host_statistics64(host, _HOST_VM_INFO64, words, ctypes.byref(count))
+    with suppress(OSError, AttributeError):
+        system, host = _mach_host()
+        system.host_statistics64(host, _HOST_VM_INFO64, words, ctypes.byref(count))
     return list(words)
+
+
+def wired_limit_bytes() -> int:
+    """The memory of a Mac's GPU, if it was set with `sysctl iogpu.wired_limit_mb`; else 0."""
+    megabytes, size = (ctypes.c_int64 * 1)(), ctypes.c_size_t(8)  # a value of 4 bytes fills the lower half
+    if sys.platform == "darwin":
+        with suppress(OSError, AttributeError):
+            system = ctypes.CDLL(None)
+            system.sysctlbyname(b"iogpu.wired_limit_mb", megabytes, ctypes.byref(size), None, ctypes.c_size_t(0))
+    return max(0, megabytes[0]) * MIB
 
 
 @cache

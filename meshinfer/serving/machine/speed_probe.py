@@ -68,7 +68,7 @@ class ProbePorts:
     at_work: Callable[[], bool]
     """Whether a probe must wait: memory is promised here, a runner lives, or memory is short."""
     memory_to_try: Callable[[], int]
-    """Bytes that runners may use, as far as is known now; 0 if the operator has set a limit."""
+    """Bytes that runners may use, as far as is known now; 0 if the operator has set a limit, or a GPU has its own."""
     publish_speeds: Callable[[tuple[KindSpeed, ...]], None]
     publish_memory: Callable[[int], None]
     """Called with the most memory that the engine can get."""
@@ -327,8 +327,11 @@ def node_probe(
         others = [other for other in this_node.mesh.topology().nodes if other.node_id != this_node.node_id]
         return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=arithmetic)
 
+    # A GPU reports its limit, which changes: with other programs on CUDA, with iogpu.wired_limit_mb on a Mac.
+    is_gpu = arithmetic is Arithmetic.AS_STORED
+
     def memory_to_try() -> int:
-        if settings.memory_limit_bytes and not settings.memory_limit_follows:
+        if is_gpu or (settings.memory_limit_bytes and not settings.memory_limit_follows):
             return 0
         return min(card().memory_usable_bytes, int(available_bytes() * (1 - settings.memory_reserve)))
 
@@ -354,7 +357,7 @@ def node_probe(
             ),
             memory_to_try=memory_to_try,
             publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
-            publish_memory=limit_memory or publish_memory,
+            publish_memory=(lambda _: None) if is_gpu else limit_memory or publish_memory,
             running=running,
             fingerprint=partial(machine_fingerprint, card().accelerator, kernels),
             ask=ask_process,

@@ -5,6 +5,9 @@
 That is what runners could have if all were unloaded, so loading and unloading a model do not change it. The ledger
 subtracts its promises from it, whether or not runners have touched that memory yet. A fall ends no seat: it only refuses
 new leases.
+
+On a Mac, Metal's limit bounds it. For a discrete GPU, both terms are those of its own memory, and main memory does not count.
+After a failed allocation, the node offers for a while only what its runners really got.
 """
 
 from __future__ import annotations
@@ -18,10 +21,11 @@ from dataclasses import dataclass
 import psutil
 import trio
 
+from meshinfer.base.process_memory import footprint_bytes
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.base.units import MIB, format_bytes
+from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
-from meshinfer.serving.machine.available_memory import available_bytes
+from meshinfer.serving.machine.available_memory import available_bytes, wired_limit_bytes
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.runner_control import Heartbeat
 
@@ -39,6 +43,11 @@ NEWS_SHARE = 0.05
 NEWS_BYTES = 32 * MIB
 CHILDREN_SECONDS = 20.0
 """Interval for listing the child processes while the available memory is steady. It takes 5 ms where 300 processes run."""
+GPU_SECONDS = 20.0
+"""Interval for asking a discrete GPU for its free memory, which starts a process."""
+OUT_OF_MEMORY_SECONDS = 300.0
+"""How long the offer stays lower after a failed allocation. Raising it refuses models for longer after the cause is gone;
+lowering it repeats the failure sooner."""
 
 
 @dataclass(slots=True)
@@ -76,24 +85,34 @@ def children_bytes() -> int:
             memory = child.memory_info()
         except psutil.Error:  # it ended meanwhile
             continue
-        held += memory.rss - getattr(memory, "shared", 0)  # Linux counts pages of files as available already
+        # Pages of files count as available already.
+        held += footprint_bytes(child.pid) or memory.rss - getattr(memory, "shared", 0)
     return held
 
 
 def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = sys.platform) -> int:
-    """Arrays of runners that their resident set lacks: Metal's buffers take main memory, but need not count in it."""
+    """Arrays of runners that the kernel's figure lacks. Without a footprint that is the resident set, which may lack Metal's."""
     if platform != "darwin":
         return 0
     return sum(max(0, each.active_bytes - each.resident_bytes) for each in heartbeats)
 
 
 def offered_bytes(
-    room_bytes: int, total_bytes: int, limit_bytes: int, reserve: float, ceiling_bytes: float, *, follows: bool
+    room_bytes: int,
+    total_bytes: int,
+    limit_bytes: int,
+    reserve: float,
+    ceiling_bytes: float = math.inf,
+    *,
+    follows: bool,
+    device_bytes: int | None = None,
 ) -> int:
     """Usable memory, if the system has `room_bytes` for runners and the engine can get `ceiling_bytes`.
 
     The operator's `limit_bytes` (0: none) is offered in any case, unless it `follows`: then it is an upper bound.
+    No offer exceeds `total_bytes`, or `device_bytes`, the part of it that a Mac's GPU may use.
     """
+    total_bytes = min(total_bytes, device_bytes or total_bytes)
     if limit_bytes and not follows:
         return min(limit_bytes, total_bytes)
     return int(min(min(room_bytes, total_bytes) * (1 - reserve), ceiling_bytes, limit_bytes or math.inf))
@@ -107,9 +126,11 @@ class UsableMemory:
         card: returns this node's card.
         announce: sets fields of the card.
         heartbeats: returns the last heartbeat of each runner.
-        device_bytes: memory of the engine's device, if it has a limit of its own.
+        device_bytes: Metal's limit, or the free memory of a discrete GPU, at the start. None on a CPU.
         available: returns what the system and the control groups have available.
         held: returns what this agent's child processes hold. It blocks for a moment.
+        gpu_free: only for a discrete GPU: returns its free memory, or None if that is not known. It blocks for a moment.
+        wired_limit: returns Metal's limit if the operator has set one, else 0.
     """
 
     def __init__(
@@ -122,49 +143,81 @@ class UsableMemory:
         *,
         available: Callable[[], int] = available_bytes,
         held: Callable[[], int] = children_bytes,
+        gpu_free: Callable[[], int | None] | None = None,
+        wired_limit: Callable[[], int] = wired_limit_bytes,
     ) -> None:
         self._settings = settings
         self._card = card
         self._announce = announce
         self._heartbeats = heartbeats
-        self._available, self._held = available, held
-        self._ceiling_bytes = math.inf if device_bytes is None else device_bytes * (1 - settings.memory_reserve)
+        self._available, self._held, self._gpu_free, self._wired_limit = available, held, gpu_free, wired_limit
+        # With a limit of the operator, Metal does not report its own. That is two thirds of the memory, or more.
+        self._metal_bytes = card().memory_total_bytes * 2 // 3 if wired_limit() else device_bytes
+        self._ceiling_bytes = math.inf
+        self._got_bytes, self._got_until = 0, -math.inf
+        """What runners got when an allocation failed, and until when that limits the offer."""
+        self._usable = SteadyBytes(card().memory_usable_bytes)
+        self._room_bytes = (device_bytes or 0) if gpu_free else 0
+        self._available_bytes, self._read_at = 0, -math.inf
         self._is_short = False
 
     def limit(self, ceiling_bytes: int) -> None:
         """Never offer more than this: the engine was refused more."""
         self._ceiling_bytes = min(self._ceiling_bytes, ceiling_bytes)
 
+    def ran_out(self, got_bytes: int) -> None:
+        """An allocation has failed: offer at most `got_bytes`, at once and for `OUT_OF_MEMORY_SECONDS`."""
+        self._got_bytes = min(got_bytes, self._usable.value)
+        self._got_until = trio.current_time() + OUT_OF_MEMORY_SECONDS
+        self._usable = SteadyBytes(self._got_bytes)
+        self._announce(memory_usable_bytes=self._got_bytes)
+        log.warning(
+            "a model ran out of memory, so this node offers at most %s for %s",
+            format_bytes(self._got_bytes),
+            format_wait(OUT_OF_MEMORY_SECONDS),
+        )
+
     async def run(self) -> None:
-        """Follow the available memory until cancelled. Returns at once if the operator has set a fixed size."""
+        """Follow the available memory until cancelled. A fixed size of the operator only follows the device's limits."""
         settings = self._settings
-        if settings.memory_limit_bytes and not settings.memory_limit_follows:
-            return
-        usable = SteadyBytes(self._card().memory_usable_bytes)
-        available, held, listed_at = 0, 0, -math.inf
+        follows = settings.memory_limit_follows or not settings.memory_limit_bytes
         while True:
-            await sleep_to_tick(CONFIRM_SECONDS if usable.is_changing else LOOK_SECONDS)
+            await sleep_to_tick(CONFIRM_SECONDS if self._usable.is_changing else LOOK_SECONDS)
             now = trio.current_time()
-            if (
-                usable.is_changing
-                or now >= listed_at + CHILDREN_SECONDS
-                or abs(self._available() - available) > NEWS_BYTES
-            ):
-                held = await trio.to_thread.run_sync(self._held) + unlisted_bytes(self._heartbeats())
-                available, listed_at = self._available(), now
+            if follows:
+                await (self._read_gpu(self._gpu_free, now) if self._gpu_free else self._read_main_memory(now))
             card = self._card()
             reading = offered_bytes(
-                available + held,
+                self._room_bytes,
                 card.memory_total_bytes,
                 settings.memory_limit_bytes,
                 settings.memory_reserve,
                 self._ceiling_bytes,
-                follows=True,
+                follows=follows,
+                device_bytes=None if self._gpu_free else self._wired_limit() or self._metal_bytes,
             )
-            if usable.read(reading, now) != card.memory_usable_bytes:
-                self._announce(memory_usable_bytes=usable.value)
-                log.debug("this node now offers %s of memory", format_bytes(usable.value))
-            self._warn_if_short(card.memory_promised_bytes, usable.value)
+            usable = self._usable.read(min(reading, self._got_bytes) if now < self._got_until else reading, now)
+            if usable != card.memory_usable_bytes:
+                self._announce(memory_usable_bytes=usable)
+                log.debug("this node now offers %s of memory", format_bytes(usable))
+            if not self._gpu_free:
+                self._warn_if_short(card.memory_promised_bytes, usable)
+
+    async def _read_main_memory(self, now: float) -> None:
+        is_due = self._usable.is_changing or now >= self._read_at + CHILDREN_SECONDS
+        if is_due or abs(self._available() - self._available_bytes) > NEWS_BYTES:
+            held = await trio.to_thread.run_sync(self._held) + unlisted_bytes(self._heartbeats())
+            self._available_bytes, self._read_at = self._available(), now
+            self._room_bytes = self._available_bytes + held
+
+    async def _read_gpu(self, gpu_free: Callable[[], int | None], now: float) -> None:
+        """Drivers in containers and WSL do not tell what each process holds, so the runners' own figures count."""
+        if not self._usable.is_changing and now < self._read_at + GPU_SECONDS:
+            return
+        free, self._read_at = await trio.to_thread.run_sync(gpu_free), now
+        card = self._card()
+        if free is not None and all(seat.state == "ready" for seat in card.seats):  # others report too little
+            self._room_bytes = free + sum(each.active_bytes + card.runner_overhead_bytes for each in self._heartbeats())
 
     def _warn_if_short(self, promised_bytes: int, usable_bytes: int) -> None:
         """Warn once when even the reserve does not cover what is promised."""

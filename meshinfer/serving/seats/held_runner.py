@@ -30,3 +30,5 @@ class HeldRunner:
     """Its layers are not all in memory yet."""
     origins: VanishedOrigins = field(default_factory=VanishedOrigins)
     """The origins that have channels to this runner."""
+    weight_bytes: int = 0
+    """Memory of its arrays when it had loaded its layers; 0 until then."""

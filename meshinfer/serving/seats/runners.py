@@ -21,7 +21,7 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.memory import activation_bytes, fuses_attention
@@ -54,6 +54,7 @@ from meshinfer.wire.runner_control import (
     LoadSeat,
     OriginGone,
     Rebind,
+    RunnerFailed,
     RunnerMessage,
     StepsInFlight,
 )
@@ -64,6 +65,9 @@ LISTEN_SECONDS = 5.0
 """From `LoadSeat` until the runner must say where it listens. A spare takes 0.15 s, with four others on two cores."""
 PROCESS_SECONDS = 20.0
 """The same for a new process, from its start. It takes 1.3 s there, but Python itself may come from a cold disk."""
+SHARE_AFTER_OUT_OF_MEMORY = 0.8
+"""After a failed allocation, the runner's peak counts with this share, except for weights that were loaded completely. On
+Metal, the peak includes the step that failed. Raising it risks further failures."""
 
 
 @dataclass(eq=False, slots=True)
@@ -109,6 +113,8 @@ class SeatRunners:
         self.channels = SeatChannels(this_node, self._find)
         self.probe_gate = ProbeGate()
         """Keeps speed probes and starting runners apart."""
+        self.ran_out_of_memory: Callable[[int], None] = lambda _usable_bytes: None
+        """Called when an allocation of a runner has failed, with the memory that all runners together can expect."""
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -336,8 +342,11 @@ class SeatRunners:
                 self._this_node.mesh.frame_arrived(peer, message.byte_count, message.seconds)
             return
         if isinstance(message, Loaded):
-            held.loads = False
+            held.loads, held.weight_bytes = False, message.active_bytes
             log.info("seat %s: its layers are loaded, in %.2f s", held.key, message.seconds)
+        if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
+            # Before the seat fails: its repair must be planned with the lower figure.
+            self.ran_out_of_memory(self._memory_to_expect(held, message.peak_engine_bytes))
         if is_of_another_epoch(message, held.key):
             log.debug("seat %s: ignored %r, which is about another epoch", held.key, message)
         elif isinstance(message, Linked):
@@ -354,6 +363,18 @@ class SeatRunners:
             self._perform_soon(effects)
         else:
             self._changed()
+
+    def _memory_to_expect(self, failed: HeldRunner, peak_engine_bytes: int) -> int:
+        """The promises of the other seats, and less than what this runner had when an allocation failed."""
+        promised = {
+            SeatKey(report.instance_id, report.epoch, report.seat_index): report.promised_bytes
+            for report in self._ledger.reports()
+        }
+        overhead = self._this_node.own_card().runner_overhead_bytes
+        own = promised.pop(failed.key, 0)
+        got = min(own or math.inf, overhead + peak_engine_bytes)
+        certain = min(got, overhead + failed.weight_bytes)
+        return sum(promised.values()) + int(certain + SHARE_AFTER_OUT_OF_MEMORY * (got - certain))
 
     def _perform_soon(self, effects: list[SeatEffect]) -> None:
         """Carry out effects in the background: a runner's own task must not wait for that runner to stop."""
