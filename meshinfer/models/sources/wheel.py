@@ -163,6 +163,11 @@ def fetch_by_pip(wheel: PinnedWheel, file: Path, watch: ProgressObserver) -> Non
         if code != 0 or not got.is_file():
             output.seek(0)
             lines = output.read().decode(errors="replace").strip().splitlines()
+            if any("SSLCertVerificationError" in line for line in lines):  # its last error only says "no distribution"
+                raise PeerLost(
+                    "pip does not trust the certificate of the package index",
+                    do="name it in PIP_CERT, or add it to the system's store, which pip uses since version 24.2",
+                )
             errors = [line for line in lines if line.startswith("ERROR")] or lines or ["no output"]
             raise PeerLost(f"pip could not download {wheel.project}=={wheel.version}: {errors[-1][:400]}", do=_ADVICE)
         shutil.move(got, file)
