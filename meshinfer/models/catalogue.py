@@ -53,13 +53,16 @@ KNOWN = (
         "one laptop of 32 GB, or three of 16; fast for its size (3B active)",
     ),
     KnownModel(
-        "llama-3.3-70b", ModelId("mlx-community/Llama-3.3-70B-Instruct-4bit"), 39_700_000_000, "four laptops of 16 GB"
+        "llama-3.3-70b",
+        ModelId("mlx-community/Llama-3.3-70B-Instruct-4bit"),
+        39_700_000_000,
+        "one laptop of 64 GB, three of 24, or five of 16",
     ),
     KnownModel(
         "qwen3-235b-a22b",
         ModelId("mlx-community/Qwen3-235B-A22B-Instruct-2507-4bit"),
         132_000_000_000,
-        "five laptops of 36 GB (22B active)",
+        "three laptops of 64 GB, or six of 36 (22B active)",
     ),
 )
 
