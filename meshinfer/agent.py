@@ -3,13 +3,18 @@
     home and mesh key ─► transport (libp2p) ─► mesh (membership) ─► serving (seats, placement, sessions) ─► HTTP API
 
 The agent never loads MLX and never handles activations; that happens in its runner processes.
+
+`python -m meshinfer.agent` runs the agent of a further GPU (`serving.machine.gpu_nodes`).
 """
 
 from __future__ import annotations
 
 import gc
 import logging
+import os
+import pickle
 import random
+import signal
 import socket
 import sys
 from collections.abc import Callable, Collection
@@ -25,6 +30,7 @@ from meshinfer.api.guard import is_loopback
 from meshinfer.api.recent_warnings import RecentWarnings
 from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.allocator import map_large_blocks
+from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.files import raise_open_files_limit
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
@@ -42,6 +48,7 @@ from meshinfer.models.text_cache import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, measure_machine
+from meshinfer.serving.machine.gpu_nodes import FurtherNode, further_settings, keep_running, take_device, warn_of_unused
 from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.speed_probe import node_probe
@@ -65,7 +72,7 @@ from meshinfer.serving.text.text_process import TextProcesses
 from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
 from meshinfer.topology.graph import Topology, quantise
-from meshinfer.transport.addresses import dialable_hosts
+from meshinfer.transport.addresses import dialable_hosts, port_of
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.transport.libp2p.transport import Libp2pSettings, Libp2pTransport
@@ -81,7 +88,7 @@ after each system call. With Python's 5 ms, a thread that parses a long request 
 """
 DIAL_SECONDS = 3.0
 """Time limit for opening a channel to a runner: TCP connection and TLS handshake on the slowest usable link."""
-log = logging.getLogger(__name__)
+log = logging.getLogger("meshinfer.agent")  # also as `__main__`
 
 MODELS_ON_CARD = 64
 """The limit of `NodeCard.models`. Other nodes would refuse a card with more."""
@@ -116,6 +123,8 @@ class Started:
     memory_usable_bytes: int
     accelerator: str
     models: tuple[str, ...]
+    further_gpus: tuple[str, ...] = ()
+    """This machine's other GPUs, whose nodes start now."""
 
 
 async def run_agent(
@@ -123,6 +132,8 @@ async def run_agent(
     on_step: Callable[[str], None],
     on_started: Callable[[Started], None],
     on_change: Callable[[Topology, frozenset[NodeId]], None] | None = None,
+    *,
+    further: FurtherNode | None = None,
 ) -> None:
     """Run this node until cancelled, then leave the mesh and end every runner, which takes up to a minute.
 
@@ -134,6 +145,7 @@ async def run_agent(
         on_started: called when the agent serves.
         on_change: called then, after each change, and every few seconds, with the topology and the nodes that have left
             on purpose.
+        further: set if another agent has started this one for a further GPU.
 
     Raises:
         BadInput: the home or a port is in use, or a key or identity file is damaged.
@@ -150,14 +162,10 @@ async def run_agent(
             partial(load_or_make, settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
         )
         on_step("measuring this machine")
-        machine = await measure_machine(
-            settings.home,
-            settings.memory_limit_bytes,
-            settings.memory_reserve,
-            limit_follows=settings.memory_limit_follows,
-        )
-        store = ModelStore(settings.models_path, settings.home)
-        parts = PartStore(settings.models_path, settings.home)
+        settings, machine, other_gpus = await take_device(settings, _measure, warn_of_unused, further)
+        models_home = further.main_home if further else settings.home
+        store = ModelStore(settings.models_path, models_home)
+        parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
         transfers = Transfers()
         shared_port = SharedPort()
         transport = Libp2pTransport(
@@ -171,6 +179,7 @@ async def run_agent(
             shared_port,
         )
         card = _first_card(transport.node_id, name, settings, machine, store, parts)
+        card = replace(card, main_node_id=further.main_node_id if further else "")
         if settings.trust_lan:
             card = replace(card, mlx_channels=await trio.to_thread.run_sync(mlx_channels))
         own_card = OwnCard(card, settings.home)
@@ -227,6 +236,7 @@ async def run_agent(
                     memory_usable_bytes=machine.memory_usable_bytes,
                     accelerator=machine.accelerator,
                     models=tuple(model.model_id for model in store.held()),
+                    further_gpus=tuple(str(share.gpu) for share in other_gpus),
                 )
             )
 
@@ -266,6 +276,15 @@ async def run_agent(
                     gc.freeze()
                     nursery.start_soon(collect_when_calm, name="garbage")
                     show(api)
+                    for number, share in enumerate(other_gpus, 1):
+                        nursery.start_soon(
+                            keep_running,
+                            further_settings(settings, name, port_of(transport.addresses()), share, number),
+                            FurtherNode(share.gpu, transport.node_id, settings.home),
+                            join_code,
+                            asked,
+                            name=str(share.gpu),
+                        )
                     await trio.to_thread.run_sync(texts.prepare)
                     nursery.start_soon(
                         load_tokenizers_ahead,
@@ -284,6 +303,15 @@ async def run_agent(
                     close.set()  # the HTTP server first sends the rest of the last answers
                 nursery.cancel_scope.cancel()
             outer.cancel_scope.cancel()
+
+
+async def _measure(settings: Settings) -> MachineFacts:
+    return await measure_machine(
+        settings.home,
+        settings.memory_limit_bytes,
+        settings.memory_reserve,
+        limit_follows=settings.memory_limit_follows,
+    )
 
 
 async def _report_changes(mesh: Mesh, on_change: Callable[[Topology, frozenset[NodeId]], None]) -> None:
@@ -489,3 +517,35 @@ async def _look_around(
             load = await trio.to_thread.run_sync(others.look)
             if is_news(own_card.card, load):
                 own_card.update(load=load)
+
+
+def main() -> None:
+    """Run the agent of a further GPU until its standard input closes."""
+    settings, further, level = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the agent that has started this process
+    logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(message)s")
+    logging.getLogger("meshinfer").setLevel(level)
+
+    async def leave_with_stdin(scope: trio.CancelScope) -> None:
+        async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
+            await stdin.receive_some()
+        scope.cancel()
+
+    async def run() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leave_with_stdin, nursery.cancel_scope)
+            token = trio.lowlevel.current_trio_token()
+            # A service manager sends this to all processes of the service.
+            signal.signal(signal.SIGTERM, lambda _number, _frame: token.run_sync_soon(nursery.cancel_scope.cancel))
+            await run_agent(settings, lambda _step: None, lambda _started: None, further=further)
+            nursery.cancel_scope.cancel()
+
+    try:
+        trio.run(run)
+    except BaseExceptionGroup as group:
+        if isinstance(error := only_error_in(group), MeshinferError):
+            sys.exit(str(error))
+        raise
+
+
+if __name__ == "__main__":
+    main()

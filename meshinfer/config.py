@@ -94,6 +94,9 @@ class Settings:
     bandwidth only from real frames."""
 
     # --- machine ---
+    gpus: tuple[str, ...] = field(default=(), kw_only=True)
+    """NVIDIA GPUs to use, by their numbers or UUIDs in nvidia-smi; `all`; or `none` for the CPU. Each GPU becomes a node.
+    Without it: all that CUDA_VISIBLE_DEVICES allows."""
     memory_limit_bytes: int = 0
     """Memory for all models together. 0: the available memory minus the reserve."""
     memory_limit_follows: bool = field(default=False, kw_only=True)

@@ -34,6 +34,7 @@ _SHOWN_AS = {
 """Settings that go by the name of their option of `up`. The name of the field is accepted too."""
 _ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
     "open": "open_mesh",
+    "gpu": "gpus",
     "peer": "peers",
     "pin": "pinned_models",
     "allow_origin": "allow_origins",
@@ -225,7 +226,16 @@ def _item_parser(field: str) -> Callable[[str], str]:
         from meshinfer.api.origins import parse_host, parse_origin
 
         return parse_origin if field == "allow_origins" else parse_host
-    return _peer if field == "peers" else str
+    return {"peers": _peer, "gpus": _gpu}.get(field, str)
+
+
+def _gpu(text: str) -> str:
+    from meshinfer.base.nvidia import CPU, is_gpu_name
+
+    name = CPU if text.lower() in {CPU, "cpu", "-1"} else text
+    if not is_gpu_name(name):
+        raise _wrong("gpus", text, "numbers or UUIDs of GPUs such as 0,1, or all, or none")
+    return name
 
 
 def _peer(text: str) -> str:

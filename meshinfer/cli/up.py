@@ -320,6 +320,16 @@ def up(
             help="Where models are stored, for example on an external disk (also: MESHINFER_MODELS).",
         ),
     ] = None,
+    gpus: Annotated[
+        str | None,
+        typer.Option(
+            "--gpus",
+            metavar="0,1|all|none",
+            show_default="all that CUDA_VISIBLE_DEVICES allows",
+            rich_help_panel=_MACHINE,
+            help="NVIDIA GPUs to use, by their numbers in nvidia-smi. none: compute on the CPU.",
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running answers.
 
@@ -351,10 +361,11 @@ def up(
     }
     given = {field: value for field, value in options.items() if value is not None}
     settings = with_values(dataclasses.replace(stored, **given), [] if memory is None else [f"memory={memory}"])
-    try:
-        settings = with_values(settings, [] if activations is None else [f"activations={activations}"])
-    except BadInput as error:
-        raise typer.BadParameter(str(error), param_hint="--activations") from error
+    for option, value in (("activations", activations), ("gpus", gpus)):
+        try:
+            settings = with_values(settings, [] if value is None else [f"{option}={value}"])
+        except BadInput as error:
+            raise typer.BadParameter(str(error), param_hint=f"--{option}") from error
     try:
         settings = with_values(settings, assignments or ())
     except BadInput as error:
@@ -527,6 +538,8 @@ def _show_started(started: Started, settings: Settings, *, as_json: bool) -> Non
     table.add_row(Text("Page", style="dim"), started.api_url)
     table.add_row(Text("API", style="dim"), f"{started.api_url}/v1")
     table.add_row(Text("Memory", style="dim"), f"{format_bytes(started.memory_usable_bytes)} on {started.accelerator}")
+    for gpu in started.further_gpus:
+        table.add_row("", Text.assemble(f"and {gpu}", ("  starts as a further node", "dim")))
     # Addresses that other machines can use, if there are any.
     addresses = [each for each in started.addresses if not each.startswith(("127.", "[::1]"))] or started.addresses
     is_local = all(each.startswith(("127.", "[::1]")) for each in addresses)

@@ -1,6 +1,7 @@
 """Prepares a process for MLX. All differences between platforms are handled here.
 
 `prepare_process` must run before anything else imports MLX:
+- Linux with MLX's CUDA build: it chooses the GPU, or loads the CPU build instead (`engine.cuda`).
 - Linux on a CPU: it loads the CPU kernels before MLX (`engine.cpu`).
 - CPU: it disables `mx.compile`, which calls g++ at run time and is slower (21 instead of 14 ms per token).
   It stays on if the GPU path is selected (`uses_gpu_path`).
@@ -10,11 +11,11 @@
 - Linux: freed arrays go back to the system.
 - mlx-lm imports transformers and huggingface_hub, which no runner needs. Without them a runner starts 1.6 s sooner and takes
   34 MiB less.
-The device is the one that MLX reports.
 """
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import os
 import resource
@@ -26,9 +27,11 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
+from meshinfer.base import nvidia
 from meshinfer.base.allocator import map_large_blocks
 from meshinfer.base.files import raise_open_files_limit
 from meshinfer.engine.cpu.library import KernelStatus, use_kernels
+from meshinfer.engine.cuda import provide_cpu_build, use_cuda
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +87,16 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
     """Prepare this process and import MLX. Call this before anything imports `mlx` or `mlx_lm`. Later calls change nothing.
 
     Args:
-        build: compile the CPU kernels if this processor has none yet. This takes half a minute.
+        build: compile the CPU kernels if this processor has none yet. This takes half a minute. On a GPU, try a kernel.
         only_models: this process uses neither mlx-lm's tokenizers nor its downloads.
+
+    Raises:
+        MeshinferError: no GPU can be used, and MLX's CPU build cannot be installed.
     """
     if not _prepared:
-        _prepared.append(_prepare(use_kernels(build=build), only_models))
+        _prepared.append(_prepare(_load_libraries(build=build), only_models))
+        if build and not _prepared[0].computes_float32:
+            _try_gpu()
     return _prepared[0]
 
 
@@ -106,9 +114,28 @@ def uses_gpu_path() -> bool:
     return is_selected or mx.default_device().type != mx.DeviceType.cpu
 
 
+def _load_libraries(*, build: bool) -> KernelStatus:
+    if use_cuda():
+        return KernelStatus("MLX's own operations for CUDA")
+    cpu_build = provide_cpu_build() if nvidia.cuda_build() else None
+    kernels = use_kernels(build=build)
+    if cpu_build is not None:
+        ctypes.CDLL(str(cpu_build))  # after the kernels, or MLX's own calls would not reach them
+    return kernels
+
+
+def _try_gpu() -> None:
+    """Fail now if the GPU cannot compute. CUDA compiles a gather at run time, so this also tries its compiler."""
+    import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
+
+    mx.eval(mx.ones((8, 8))[mx.array([1, 2])] @ mx.ones((8, 8)))
+
+
 def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
     import mlx.core as mx  # noqa: PLC0415 - the kernels must be loaded first
 
+    if os.environ.get(nvidia.DEVICE_VARIABLE) == nvidia.CPU:
+        mx.set_default_device(mx.Device(mx.cpu))  # a Mac has one build for both
     if sys.platform.startswith("linux"):
         # With 512 KiB, the growing caches of a small model leave 15 MiB of holes in the heap.
         map_large_blocks(128 * 1024)

@@ -5,6 +5,8 @@
         held     the pieces that are stored, as bits
         files/   an mlx-lm directory: weight files have their full size, with holes where other layers would be
 
+The node of a further GPU has parts of its own, with `.GPU-…` after the digits: only one process can keep track of a part.
+
 The engine reads such a directory like a whole model, as long as it reads no hole. `files/stored-ranges` lists what is there,
 and `engine.loader` reads nothing else. While pieces arrive, the list is renewed several times a second, so that layers can be
 loaded before the last one is here.
@@ -328,14 +330,24 @@ class ModelPart:
 class PartStore:
     """All parts below `HOME/models`. Methods block on disk I/O."""
 
-    def __init__(self, models: Path, home: Path | None = None) -> None:
-        """With the `home` that `models` belongs to, nothing is written while its disk is missing."""
+    def __init__(self, models: Path, home: Path | None = None, *, gpu: str = "") -> None:
+        """With the `home` that `models` belongs to, nothing is written while its disk is missing.
+
+        `gpu` is the UUID of a further GPU, for the parts of its node.
+        """
         self.root = models / ".parts"
+        self._gpu = gpu
         self._directory = ModelsDirectory(models, home)
         self._open: dict[Path, ModelPart] = {}
         self._lock = threading.Lock()
         self._beginning = threading.Lock()
         """Two fetches of one model share one part."""
+
+    @classmethod
+    def of_all_gpus(cls, models: Path) -> list[PartStore]:
+        """The stores of all nodes that have parts below `models`."""
+        gpus = {_gpu_of(path) for path in paths_like(models / ".parts", "*@*")}
+        return [cls(models, gpu=gpu) for gpu in sorted(gpus)]
 
     def find(self, model_id: ModelId, digest: str = "") -> ModelPart | None:
         """The stored part of a model; with an empty digest, of its newest version."""
@@ -345,7 +357,8 @@ class PartStore:
 
     def all(self) -> tuple[ModelPart, ...]:
         """All readable parts, those used last first."""
-        found = sorted(paths_like(self.root, "*/index"), key=_last_use, reverse=True)
+        own = (path for path in paths_like(self.root, "*/index") if _gpu_of(path.parent) == self._gpu)
+        found = sorted(own, key=_last_use, reverse=True)
         return tuple(part for path in found if (part := self._read(path.parent)) is not None)
 
     def announced_parts(self) -> tuple[HeldPart, ...]:
@@ -436,7 +449,7 @@ class PartStore:
             require_free(self.root, need_bytes, what)
 
     def remove(self, model_id: ModelId) -> bool:
-        """Delete all parts of a model. Returns whether there was one."""
+        """Delete all parts of a model, also those of other GPUs. Returns whether there was one."""
         roots = list(self.root.glob(f"{directory_name(model_id)}@*"))
         for root in roots:
             self._delete(root)
@@ -463,9 +476,13 @@ class PartStore:
             part = self._open[root] = ModelPart(root, *found)
             return part
 
-    @staticmethod
-    def _name(info: ModelInfo) -> str:
-        return f"{directory_name(info.card.model_id)}@{digest_hex(info.card.digest.encode(), length_bytes=8)}"
+    def _name(self, info: ModelInfo) -> str:
+        name = f"{directory_name(info.card.model_id)}@{digest_hex(info.card.digest.encode(), length_bytes=8)}"
+        return f"{name}.{self._gpu}" if self._gpu else name
+
+
+def _gpu_of(root: Path) -> str:
+    return root.name.rpartition("@")[2].partition(".")[2]
 
 
 def read_piece(stored: StoredPieces, piece: Piece, buffer: memoryview) -> None:

@@ -177,7 +177,10 @@ class ModelStore:
         """Models that are not complete here, with their bytes on disk: interrupted and running pulls, and models of which
         this node runs some layers.
         """
-        found = {part.info.card.model_id: part.size_bytes for part in PartStore(self.root).all()}
+        found: dict[ModelId, int] = {}
+        for parts in PartStore.of_all_gpus(self.root):
+            for part in parts.all():
+                found[part.info.card.model_id] = found.get(part.info.card.model_id, 0) + part.size_bytes
         for root in paths_like(self.root / ".partial", "*"):
             name, _ = _read_note(root)
             if name and directory_name(ModelId(name)) == root.name:
@@ -491,12 +494,12 @@ class ModelStore:
             DeadlineExceeded: the model is being pulled.
         """
         place, partial = self._place(model_id), self.root / ".partial" / directory_name(model_id)
-        parts = PartStore(self.root)
         self.directory.require()
-        if not place.exists() and not partial.exists() and parts.find(model_id) is None:
+        has_parts = any(parts.find(model_id) for parts in PartStore.of_all_gpus(self.root))
+        if not place.exists() and not partial.exists() and not has_parts:
             raise self._unknown(model_id)
         with disk_errors(self.root), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
-            parts.remove(model_id)
+            PartStore(self.root).remove(model_id)
             shutil.rmtree(partial, ignore_errors=True)
             self._remove_place(place, partial)
 

@@ -60,15 +60,16 @@ def losses(
 
 
 def only_copies(topology: Topology, cards: Mapping[ModelId, ModelCard]) -> Mapping[NodeId, tuple[ModelLayers, ...]]:
-    """By node, the layers whose files no other node has."""
+    """By node, the layers whose files no other machine has. One node stands for all GPUs of its machine."""
     found: dict[NodeId, tuple[ModelLayers, ...]] = {}
     for model_id, card in sorted(cards.items()):
         holders = [node for node in topology.nodes if has_some(node, card)]
-        if sum(stores(node, card, 0, card.layer_count) for node in holders) > 1:
+        if len({node.machine_id for node in holders if stores(node, card, 0, card.layer_count)}) > 1:
             continue
         missing = missing_layers(holders, card)
-        for node in holders:
-            without_it = missing_layers([other for other in holders if other is not node], card)
+        main_last = sorted(holders, key=lambda node: not node.main_node_id)
+        for node in {node.machine_id: node for node in main_last}.values():
+            without_it = missing_layers([other for other in holders if other.machine_id != node.machine_id], card)
             if lost := tuple(span for start, end in without_it for span in missing_ranges(missing, start, end)):
                 found[node.node_id] = (*found.get(node.node_id, ()), ModelLayers(model_id, lost))
     return found

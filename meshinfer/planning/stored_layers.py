@@ -74,18 +74,19 @@ def missing_ranges(stored: Iterable[tuple[int, int]], start: int, end: int) -> t
 
 
 def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
-    """The ranges of layers that this node should copy, because only one other node has all of their files.
+    """The ranges of layers that this node should copy, because only one other machine has all of their files.
 
-    The next seat on another node copies them. Every node of a placement computes the same.
+    The next seat on another machine copies them. Every node of a placement computes the same.
     """
     cards, seats = tuple(nodes), placement.seats
+    machines = {card.node_id: card.machine_id for card in cards}
     wanted: list[tuple[int, int]] = []
     for index, seat in enumerate(seats):
         if seat.rank:
             continue
-        holders = {card.node_id for card in cards if has_files(card, placement, seat.start, seat.end)}
-        following = (*seats[index + 1 :], *seats[:index])
-        copier = next((other.node_id for other in following if other.node_id not in holders), None)
+        holders = {card.machine_id for card in cards if has_files(card, placement, seat.start, seat.end)}
+        following = (other.node_id for other in (*seats[index + 1 :], *seats[:index]))
+        copier = next((other for other in following if machines.get(other, other) not in holders), None)
         # The ranks of a tensor group may have the files only together.
         if (len(holders) == 1 or (seat.ranks > 1 and not holders)) and copier == own_id:
             wanted.append((seat.start, seat.end))

@@ -8,7 +8,7 @@ in one gossip message of at most 64 KiB.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
@@ -26,6 +26,10 @@ ShortText = Annotated[str, sized(0, 128)]
 
 SLOWDOWN_STEP = 0.25
 """Smallest change of `NodeCard.slowdown` that can change a plan. Smaller ones come and go within a minute."""
+
+CUDA_COMPILE_SECONDS = 60.0
+"""MLX compiles a CUDA kernel when it is first needed, in about 2 s, and one step may need twenty new ones. Raising it delays
+the detection of a step that hangs; a process that is dead or frozen is noticed as soon as elsewhere."""
 
 SeatState = Literal["leased", "loading", "linking", "ready", "cut", "failed"]
 """
@@ -224,6 +228,18 @@ class NodeCard:
     """Busy models whose memory a request at this node waits for. No node starts new requests for them."""
     versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
     """Says which version of a model replaces which. Empty for models that an earlier release stored."""
+    main_node_id: ShortText = field(default="", kw_only=True)
+    """On the node of a machine's further GPU: the node that has started it. They share a disk, and fail together."""
+
+    @property
+    def machine_id(self) -> str:
+        """The same for the nodes of all GPUs of one machine."""
+        return self.main_node_id or self.node_id
+
+    @property
+    def compile_seconds(self) -> float:
+        """How much longer than usual a step may take, because it is the first to need some kernels."""
+        return CUDA_COMPILE_SECONDS if self.platform.startswith("Linux") and not self.computes_float32 else 0.0
 
     @property
     def arithmetic(self) -> Arithmetic:

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from importlib import metadata
@@ -19,6 +20,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.nvidia import UnusedGpu
 from meshinfer.base.units import GIB, format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.settings_file import settings_of
@@ -107,16 +109,26 @@ def power() -> Finding | None:
 
 def engine(home: Path) -> Finding:
     """What computes here. The first time this compiles the CPU kernels, as `up` does."""
-    from meshinfer.serving.machine.facts import engine_facts  # noqa: PLC0415 - takes a second
+    return devices(home)[0]
 
+
+def devices(home: Path) -> list[Finding]:
+    """What computes here, then this machine's other GPUs, each with the reason if it is not used."""
+    from meshinfer.serving.machine.facts import engine_facts  # noqa: PLC0415 - takes a second
+    from meshinfer.serving.machine.gpu_nodes import take_device  # noqa: PLC0415
+
+    unused: list[UnusedGpu] = []
     with tempfile.TemporaryDirectory() as nowhere:  # the home of an agent that never ran stays as it is
+        here = replace(settings(home)[0], home=home if home.is_dir() else Path(nowhere))
         try:
-            facts = trio.run(engine_facts, home if home.is_dir() else Path(nowhere))
+            _, facts, others = trio.run(take_device, here, lambda own: engine_facts(own.home), unused.append)
         except MeshinferError as error:
-            return Finding("engine", error.what, error.do, "bad")
-    if facts.slow_because:
-        return Finding("engine", facts.slow_because, "", "notice")
-    return Finding("engine", f"computes on {facts.accelerator}")
+            found = [Finding("engine", error.what, error.do, "bad")]
+        else:
+            slow = Finding("engine", facts.slow_because, "", "notice")
+            found = [slow if facts.slow_because else Finding("engine", f"computes on {facts.accelerator}")]
+            found += [Finding("gpu", f"{share.gpu} computes too, as a further node") for share in others]
+    return found + [Finding("gpu", each.text, each.do, "notice" if each.do else "good") for each in unused]
 
 
 def api_port(home: Path) -> Finding | None:

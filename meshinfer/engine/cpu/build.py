@@ -28,6 +28,8 @@ from pathlib import Path
 import filelock
 import platformdirs
 
+from meshinfer.base.nvidia import cuda_build
+
 HERE = Path(__file__).parent
 UNITS = ("products", "fast", "capture", "blas", "tasks")
 FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
@@ -105,10 +107,17 @@ def cache_directory() -> Path:
     return Path(named) if named else platformdirs.user_cache_path("meshinfer", appauthor=False)
 
 
+def spare_mlx() -> Path:
+    """The directory of MLX's CPU build where the installed one is for CUDA (`engine.cuda`)."""
+    return cache_directory() / f"mlx-cpu-{metadata.version('mlx')}-{platform.machine()}" / "mlx"
+
+
 def targets() -> list[Target]:
     """What this processor can run, fastest first. Empty where there are no kernels for it."""
     spec = find_spec("mlx")  # a namespace package: finding it runs nothing
     roots = [Path(root) for root in (spec.submodule_search_locations or ())] if spec else []
+    if cuda_build():
+        roots.insert(0, spare_mlx())
     mlx = next((root for root in roots if (root / "lib" / "libmlx.so").exists()), None)
     if mlx is None or not sys.platform.startswith("linux"):
         return []

@@ -34,6 +34,7 @@ def _errors() -> dict[str, float]:
 
     from meshinfer.engine.gguf_blocks import to_float32  # noqa: PLC0415
 
+    mx.set_default_device(mx.Device(mx.cpu))  # on a GPU, the library hands everything to MLX
     mx.random.seed(0)
     worst: dict[str, float] = {}
 

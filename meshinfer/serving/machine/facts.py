@@ -14,6 +14,7 @@ import platform
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ import meshinfer
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import digest_hex
+from meshinfer.base.nvidia import mlx_library
 from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import engine_command, run_engine
 from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
@@ -126,6 +128,8 @@ def _key() -> str:
     # The device's backend is a package of its own, such as mlx-cuda-13.
     packages = Path(str(importlib.metadata.distribution("mlx").locate_file("")))
     versions += sorted(path.name for path in packages.glob("mlx_*.dist-info"))
+    with suppress(OSError):  # both backends own this file, and installing one of them again replaces it
+        versions.append(str(mlx_library().stat().st_size))
     settings = [os.environ.get(name, "") for name in ENGINE_VARIABLES]
     compiler = shutil.which("g++") or ""
     # Updates of a clone keep the version, and may mend kernels that did not compile.

@@ -15,6 +15,7 @@ import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.base.nvidia import DEVICE_VARIABLE
 from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import run_engine
 from meshinfer.serving.machine.battery import battery
@@ -24,9 +25,16 @@ MEASURING_SECONDS = 5.0
 """For all kinds of one probe, once its process has started. Longer gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
 """For a probe's process to start, wait for a calm machine, measure and answer: 7 to 12 s, several times as long on a busy machine."""
-ENGINE_REVISION = 4
+ENGINE_REVISION = 5
 """Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again."""
-ENGINE_VARIABLES = ("MESHINFER_KERNELS", "MESHINFER_THREADS", "MESHINFER_BLAS", "OPENBLAS_NUM_THREADS")
+ENGINE_VARIABLES = (
+    "MESHINFER_KERNELS",
+    "MESHINFER_THREADS",
+    "MESHINFER_BLAS",
+    "OPENBLAS_NUM_THREADS",
+    "MESHINFER_GPU_PATH",
+    DEVICE_VARIABLE,
+)
 """Environment variables that change what the engine computes with."""
 
 

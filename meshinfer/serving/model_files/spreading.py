@@ -118,7 +118,7 @@ class Spreading:
                 if not full:
                     raise
                 raise why from None
-            if {share.node_id for share in shares} == {self._this_node.node_id}:
+            if {share.node_id for share in shares} <= self._nodes_here():
                 log.info("%s would run on this node alone, so it is not spread", model_id)
                 await self._get(model_id, report)
                 return
@@ -142,7 +142,9 @@ class Spreading:
                 full, why = full | error.nodes, error
                 continue
             await self._wait_announced(info.card, shares)
-            await self._keep_only_share(info)
+            # The nodes of this machine's other GPUs take no share of a model that is complete in their common store.
+            if self._nodes_here() & {share.node_id for share in shares} <= {self._this_node.node_id}:
+                await self._keep_only_share(info)
             return
         raise why
 
@@ -158,6 +160,11 @@ class Spreading:
             log.warning("%s", note)
             report(Progress(note, 0, 0))
             return False
+
+    def _nodes_here(self) -> set[NodeId]:
+        """This node, and those of its machine's other GPUs."""
+        own, nodes = self._this_node.own_card(), self._this_node.mesh.topology().nodes
+        return {own.node_id, *(node.node_id for node in nodes if node.machine_id == own.machine_id)}
 
     def _are_alive(self, shares: Collection[Seat]) -> bool:
         return {share.node_id for share in shares} <= self._this_node.staying()

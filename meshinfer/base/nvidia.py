@@ -1,0 +1,207 @@
+"""Finds this machine's NVIDIA GPUs, and decides which of them compute.
+
+A GPU is used if all of this holds; otherwise `GpuChoice.unused` says what is missing:
+
+- `nvidia-smi` lists it, with a driver and an architecture that CUDA 13 supports;
+- the setting `gpus` or, without that, CUDA_VISIBLE_DEVICES does not leave it out;
+- MLX's library is the CUDA build. mlx-cpu and mlx-cuda-13 both own that file, and the one that was installed last wins.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+
+from meshinfer.base.units import MIB
+
+DEVICE_VARIABLE = "MESHINFER_ENGINE_DEVICE"
+"""Set by an agent for its engine processes: a GPU's UUID, or `CPU`. Without it, an engine takes the first usable GPU."""
+CPU = "none"
+ALL = "all"
+LEAST_DRIVERS = {"mlx-cuda-13": 580, "mlx-cuda-12": 550}
+"""By package of MLX's CUDA build. meshinfer installs the first."""
+LEAST_CAPABILITY = 7.5
+"""Turing, such as the GeForce GTX 16 and RTX 20 series."""
+SMI_SECONDS = 30.0
+"""nvidia-smi first wakes GPUs that sleep, for about a second each."""
+
+_PCI_DEVICES = Path("/sys/bus/pci/devices")
+_WSL_PROGRAMS = "/usr/lib/wsl/lib"
+"""Not on the PATH of services."""
+_LIBRARY = "mlx/lib/libmlx.so"
+_QUERY = "index,uuid,memory.total,memory.free,driver_version,compute_cap,name"
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """One GPU, as nvidia-smi lists it. Numbers that it does not know are 0."""
+
+    index: int
+    uuid: str
+    name: str
+    total_bytes: int = 0
+    free_bytes: int = 0
+    driver: float = 0.0
+    capability: float = 0.0
+
+    def __str__(self) -> str:
+        return f"GPU {self.index} ({self.name})"
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedGpu:
+    """Why a GPU does not compute."""
+
+    text: str
+    do: str = ""
+    """Empty if the user has left it out."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuChoice:
+    """The GPUs that compute, in the user's order, and why others do not."""
+
+    used: tuple[Gpu, ...] = ()
+    unused: tuple[UnusedGpu, ...] = ()
+
+
+class NoDriver(Exception):
+    """nvidia-smi is missing or fails; the text says how."""
+
+
+def list_gpus() -> tuple[Gpu, ...]:
+    """All GPUs of the driver, whatever CUDA_VISIBLE_DEVICES says. Blocks.
+
+    Raises:
+        NoDriver: nvidia-smi is missing or fails.
+    """
+    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=_WSL_PROGRAMS)
+    if program is None:
+        raise NoDriver("nvidia-smi is not installed")
+    command = [program, f"--query-gpu={_QUERY}", "--format=csv,noheader,nounits"]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SMI_SECONDS, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise NoDriver("nvidia-smi does not answer") from error
+    lines = (done.stdout + done.stderr).decode(errors="replace").strip().splitlines()
+    # If one of several GPUs has failed, the others are still listed.
+    gpus = tuple(gpu for line in lines if (gpu := _parse(line)))
+    if not gpus:
+        raise NoDriver(f"nvidia-smi says: {lines[0][:200].rstrip('.')}" if lines else "nvidia-smi lists no GPU")
+    return gpus
+
+
+def _parse(line: str) -> Gpu | None:
+    fields = [field.strip() for field in line.split(",", _QUERY.count(","))]
+    if len(fields) <= _QUERY.count(",") or not fields[0].isdecimal() or not fields[1].startswith("GPU-"):
+        return None
+    total, free, driver, capability = map(_number, fields[2:6])
+    return Gpu(int(fields[0]), fields[1], fields[6], int(total * MIB), int(free * MIB), driver, capability)
+
+
+def _number(text: str) -> float:
+    """580.65 of `580.65.06`; 0 of `[N/A]`."""
+    found = re.match(r"\d+(\.\d+)?", text)
+    return float(found[0]) if found else 0.0
+
+
+def own_gpu() -> Gpu | None:
+    """The GPU of this agent, with its free memory at this moment. None if it has none, or if that is not known. Blocks."""
+    device = os.environ.get(DEVICE_VARIABLE, CPU)
+    if device != CPU:
+        with suppress(NoDriver):
+            return next((gpu for gpu in list_gpus() if gpu.uuid == device), None)
+    return None
+
+
+def mlx_library() -> Path:
+    """The file of MLX's backend on Linux."""
+    return Path(str(metadata.distribution("mlx").locate_file(_LIBRARY)))
+
+
+def cuda_build() -> str:
+    """The package whose CUDA library is in place; empty if the library is another one."""
+    for package in LEAST_DRIVERS:
+        with suppress(metadata.PackageNotFoundError, OSError):
+            # The builds differ by more than 100 MB, so the size tells them apart.
+            size = rf"^{re.escape(_LIBRARY)},.*,{mlx_library().stat().st_size}\s*$"
+            if re.search(size, metadata.distribution(package).read_text("RECORD") or "", re.MULTILINE):
+                return package
+    return ""
+
+
+def is_gpu_name(word: str) -> bool:
+    """Whether the setting `gpus` may contain this word."""
+    return re.fullmatch(rf"{ALL}|{CPU}|\d{{1,3}}|(GPU|MIG)-[0-9a-fA-F-]+", word) is not None
+
+
+def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
+    """Decide which GPUs compute. `wanted` is the setting `gpus`. Blocks."""
+    if not sys.platform.startswith("linux"):
+        return GpuChoice()
+    chooser, build = "the setting gpus", cuda_build()
+    if not wanted:
+        chooser = "CUDA_VISIBLE_DEVICES"
+        wanted = [word.strip() for word in os.environ.get(chooser, ALL).split(",")]
+    is_off = wanted[0] in {"", "-1"} or CPU in wanted
+    least_driver = LEAST_DRIVERS.get(build) or max(LEAST_DRIVERS.values())
+    try:
+        gpus = list_gpus()
+    except NoDriver as error:
+        if is_off or not (build or _has_card()):
+            return GpuChoice()
+        do = f"install NVIDIA's driver {least_driver} or newer, with nvidia-smi, and restart the machine"
+        return GpuChoice(unused=(UnusedGpu(f"no NVIDIA GPU can be used: {error}", do),))
+    chosen, unknown = ([], []) if is_off else _named(gpus, wanted)
+    numbers = ", ".join(str(gpu.index) for gpu in gpus)
+    unused = [UnusedGpu(f"there is no GPU {word[:48]!r}", f"let {chooser} choose among {numbers}") for word in unknown]
+    unused += [UnusedGpu(f"{gpu} is not used: {chooser} leaves it out") for gpu in gpus if gpu not in chosen]
+    obstacles = {gpu: _obstacle(gpu, least_driver, has_build=bool(build)) for gpu in chosen}
+    used = tuple(gpu for gpu in chosen if not obstacles[gpu])
+    return GpuChoice(used, (*unused, *filter(None, obstacles.values())))
+
+
+def _named(gpus: Sequence[Gpu], words: Sequence[str]) -> tuple[list[Gpu], list[str]]:
+    """The GPUs that these words name, each once, and the words that name none."""
+    found: dict[str, Gpu] = {}
+    unknown: list[str] = []
+    for word in filter(None, words):
+        if word.startswith("MIG-"):  # a partition of a GPU, which this query does not list
+            found.setdefault(word, Gpu(len(gpus) + len(found), word, "MIG instance", driver=gpus[0].driver))
+            continue
+        named = [gpu for gpu in gpus if word in {ALL, str(gpu.index)} or (len(word) > 4 and gpu.uuid.startswith(word))]
+        found.update((gpu.uuid, gpu) for gpu in named)
+        if not named:
+            unknown.append(word)
+    return list(found.values()), unknown
+
+
+def _obstacle(gpu: Gpu, least_driver: int, *, has_build: bool) -> UnusedGpu | None:
+    if 0 < gpu.capability < LEAST_CAPABILITY:
+        why = f"its compute capability is {gpu.capability}, and MLX needs {LEAST_CAPABILITY}"
+        do = "`meshinfer config set gpus` with the numbers of other GPUs, or with none, ends this notice"
+    elif gpu.driver < least_driver:
+        why, do = f"its driver has version {gpu.driver:g}", f"install NVIDIA's driver {least_driver} or newer"
+    elif not has_build:
+        why, do = "MLX's CPU build is installed", f"run `{sys.executable} -m meshinfer.engine.cuda`, then restart"
+    else:
+        return None
+    return UnusedGpu(f"{gpu} is not used: {why}", do)
+
+
+def _has_card() -> bool:
+    """Whether the PCI bus has a display controller of NVIDIA, which the kernel knows without a driver."""
+    with suppress(OSError):
+        return any(
+            (device / "vendor").read_text().strip() == "0x10de" and (device / "class").read_text().startswith("0x03")
+            for device in _PCI_DEVICES.iterdir()
+        )
+    return False

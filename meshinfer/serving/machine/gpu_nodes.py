@@ -1,0 +1,217 @@
+"""Gives each GPU of this machine a node, so that the planner treats GPUs as it treats laptops.
+
+    meshinfer up ── the main node: first GPU, the API, the home
+        └─ python -m meshinfer.agent ── a further node: `NAME-gpu1`, with its identity in HOME/gpus/UUID
+
+A further node is a whole agent with the main node's settings, mesh key and model store. It offers only its own GPU's memory,
+and never falls back to the CPU, whose memory another node may offer. It gets its order over standard input, and leaves when
+that closes: also if the main node is killed.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import secrets
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from meshinfer.base import nvidia
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import GIB
+from meshinfer.config import Settings
+from meshinfer.transport.addresses import format_address
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
+
+log = logging.getLogger(__name__)
+
+Answer = TypeVar("Answer")
+
+LEAST_SHARE_BYTES = GIB
+"""A smaller rest of a fixed `--memory` gets no GPU: a runner's CUDA context would take half of it."""
+RESTART_SECONDS = (1.0, 300.0)
+"""The first and the longest pause before a further node that has failed starts again. The pause doubles each time."""
+END_SECONDS = 60.0
+"""For a further node to leave, which has its own limit of 48 s. Then it is killed."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuShare:
+    """A GPU, and the memory limit of its node."""
+
+    gpu: nvidia.Gpu
+    memory_limit_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class FurtherNode:
+    """What the agent of a further GPU knows besides its settings."""
+
+    gpu: nvidia.Gpu
+    main_node_id: NodeId
+    main_home: Path
+
+
+def gpu_shares(gpus: Sequence[nvidia.Gpu], settings: Settings) -> list[GpuShare]:
+    """The GPUs that get a node. A fixed `--memory` holds for all together, and fills one after the other. Pure."""
+    left = settings.memory_limit_bytes
+    if not left or settings.memory_limit_follows:
+        return [GpuShare(gpu, left) for gpu in gpus]
+    shares: list[GpuShare] = []
+    for gpu in gpus:
+        room = int(gpu.free_bytes * (1 - settings.memory_reserve)) if gpu.total_bytes else left
+        is_last = gpu == gpus[-1]
+        if is_last or room >= min(left, LEAST_SHARE_BYTES):
+            shares.append(GpuShare(gpu, left if is_last else min(left, room)))
+            left -= shares[-1].memory_limit_bytes
+            if left < LEAST_SHARE_BYTES:
+                break
+    return shares
+
+
+async def take_device(
+    settings: Settings,
+    ask_engine: Callable[[Settings], Awaitable[Answer]],
+    tell: Callable[[nvidia.UnusedGpu], None],
+    further: FurtherNode | None = None,
+) -> tuple[Settings, Answer, list[GpuShare]]:
+    """Choose the device of all engine processes that this process starts: the first GPU that works, or the CPU.
+
+    Args:
+        settings: of this node.
+        ask_engine: starts the engine on the chosen device. Raises MeshinferError if that fails.
+        tell: called for each GPU that stays unused.
+        further: set if the GPU is given.
+
+    Returns:
+        The settings with this node's memory limit, the engine's answer, and the GPUs for further nodes.
+
+    Raises:
+        MeshinferError: the engine does not work on the CPU either, or not on the GPU of a further node.
+    """
+
+    async def ask_on(device: str, own: Settings) -> Answer:
+        os.environ[nvidia.DEVICE_VARIABLE] = device
+        return await ask_engine(own)
+
+    if further is not None:
+        return settings, await ask_on(further.gpu.uuid, settings), []
+    choice = await trio.to_thread.run_sync(nvidia.choose_gpus, settings.gpus)
+    for unused in choice.unused:
+        tell(unused)
+    gpus = list(choice.used)
+    while gpus:
+        first, *others = gpu_shares(gpus, settings)
+        own = replace(settings, memory_limit_bytes=first.memory_limit_bytes)
+        try:
+            return own, await ask_on(first.gpu.uuid, own), others
+        except MeshinferError as error:
+            why = error.what.splitlines()[-1]  # of a traceback
+            tell(nvidia.UnusedGpu(f"{first.gpu} is not used: {why}", "check it with nvidia-smi, then restart"))
+            gpus.remove(first.gpu)
+    avoids_gpu = nvidia.CPU in settings.gpus or await trio.to_thread.run_sync(nvidia.cuda_build)
+    return settings, await ask_on(nvidia.CPU if avoids_gpu else "", settings), []
+
+
+def warn_of_unused(unused: nvidia.UnusedGpu) -> None:
+    """Log why a GPU is not used, unless the user has left it out."""
+    if unused.do:
+        log.warning("%s", MeshinferError(unused.text, do=unused.do))
+
+
+def further_settings(main: Settings, name: str, port: int, share: GpuShare, number: int) -> Settings:
+    """The settings of further node `number`, from 1 on, of the main node `name` that listens at `port`. Pure."""
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(main.listen_host, main.listen_host)  # noqa: S104 - not a bind
+    return replace(
+        main,
+        home=main.home / "gpus" / share.gpu.uuid,
+        models_dir=main.models_path,
+        name=f"{name[:120]}-gpu{share.gpu.index}",
+        mesh_key_file=None,
+        # A fixed port means a rule in a firewall, which needs to know these too.
+        listen_port=main.listen_port + number if 0 < main.listen_port <= 65535 - number else 0,
+        peers=(format_address(host, port), *main.peers),
+        api_host="127.0.0.1",
+        api_port=0,
+        api_key=secrets.token_urlsafe(),  # clients use the main node
+        api_without_key=False,
+        pinned_models=(),
+        memory_limit_bytes=share.memory_limit_bytes,
+    )
+
+
+async def keep_running(settings: Settings, further: FurtherNode, join_code: str | None, leaving: trio.Event) -> None:
+    """Run the agent of a further GPU until `leaving` is set or this is cancelled, and start it again if it fails."""
+    order = pickle.dumps((settings, further, logging.getLogger("meshinfer").getEffectiveLevel()))
+    environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
+    pause, longest = RESTART_SECONDS
+    while not leaving.is_set():
+        began = trio.current_time()
+        try:
+            code = await _run(settings.name, order, environment, leaving)
+        except OSError as error:
+            log.warning("%s: %s", settings.name, error)
+            code = 1
+        if code == 0 or leaving.is_set():  # it has left on purpose, such as on a low battery
+            return
+        if trio.current_time() > began + longest:
+            pause = RESTART_SECONDS[0]
+        log.warning("the node of %s has ended with code %s; it starts again in %.0f s", further.gpu, code, pause)
+        with trio.move_on_after(pause):
+            await leaving.wait()
+        pause = min(2 * pause, longest)
+
+
+async def _run(name: str, order: bytes, environment: dict[str, str], leaving: trio.Event) -> int | None:
+    process = await trio.lowlevel.open_process(
+        [sys.executable, "-P", "-m", "meshinfer.agent"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        env=environment,
+        start_new_session=True,  # Ctrl-C reaches only the main node
+    )
+    stdin, stderr = process.stdin, process.stderr
+    assert stdin is not None
+    assert stderr is not None
+
+    async def ask_to_leave() -> None:
+        try:
+            with suppress(trio.BrokenResourceError):
+                await stdin.send_all(order)
+            # Together with the main node, so that neither hands its layers to the other.
+            await leaving.wait()
+        finally:
+            await trio.aclose_forcefully(stdin)
+            waiting.deadline = trio.current_time() + END_SECONDS
+
+    waiting = trio.CancelScope(shield=True)
+    async with trio.open_nursery() as nursery, stderr:
+        nursery.start_soon(ask_to_leave)
+        with waiting:
+            await _pass_log_on(name, stderr)
+            await process.wait()
+        if process.returncode is None:
+            process.kill()
+        nursery.cancel_scope.cancel()
+    return process.returncode
+
+
+async def _pass_log_on(name: str, stderr: trio.abc.ReceiveStream) -> None:
+    """Log the lines of a further node, which begin with their level. Others, such as those of a crash, are warnings."""
+    rest = b""
+    async for data in stderr:
+        *lines, rest = (rest + data).split(b"\n")
+        for line in (each.decode(errors="replace") for each in lines):
+            level, _, text = line.partition(" ")
+            known = logging.getLevelNamesMapping().get(level)
+            log.log(known or logging.WARNING, "%s: %s", name, text if known else line)
