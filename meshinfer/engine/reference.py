@@ -31,7 +31,8 @@ def answer_reference(directory: Path, question: dict[str, Any], platform: Platfo
         compute_in_float32(model)
     elif platform.computes_float32:
         model.set_dtype(mx.float32)
-    with wired_limit(model, [generation_stream]):  # as `mlx_lm.stream_generate` does
+    streams: Any = [generation_stream]
+    with wired_limit(model, streams):  # as `mlx_lm.stream_generate` does
         if "completions" in question:
             return [token_margins(model, **completion) for completion in question["completions"]]
         return [token_seconds(model, **run) for run in question["runs"]]

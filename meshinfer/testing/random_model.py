@@ -61,7 +61,7 @@ def write_random_model(directory: Path, shape: LlamaShape) -> Path:
 
 def token_ids(text: str) -> list[int]:
     """The tokens of a response."""
-    return [int(word.removeprefix("w")) for word in text.split()]
+    return [int(digits) for digits in text.split("w")[1:]]
 
 
 def _data(tensors: Tensors) -> Iterator[bytes]:

@@ -29,7 +29,7 @@ NODE = {
 @pytest.fixture(autouse=True)
 def _only_this_machine(monkeypatch: pytest.MonkeyPatch):
     """A hub on loopback, and no engine, whose start takes seconds."""
-    monkeypatch.setattr(machine, "engine", lambda _home: Finding("engine", "computes"))
+    monkeypatch.setattr(machine, "devices", lambda _home: [Finding("engine", "computes")])
     with hub_server({}) as hub:
         monkeypatch.setattr(constants, "ENDPOINT", hub.url)
         yield

@@ -87,7 +87,7 @@ def _started(model: ModelId, home: Path, api_key: str, tell: Callable[[str], Non
         try:
             running.wait_started()
             tell("measuring this machine …")
-            _wait_for_speeds(running.url, api_key)
+            wait_for_speeds(running.url, api_key)
             yield Agent(running.url, api_key, is_own=True)
         finally:
             tell("ending the agent …")
@@ -98,7 +98,8 @@ def _started(model: ModelId, home: Path, api_key: str, tell: Callable[[str], Non
         shutil.rmtree(logs, ignore_errors=True)
 
 
-def _wait_for_speeds(url: str, api_key: str) -> None:
+def wait_for_speeds(url: str, api_key: str) -> None:
+    """Wait until all nodes have measured their speed, or SPEED_SECONDS have passed."""
     deadline = time.monotonic() + SPEED_SECONDS
     while time.monotonic() < deadline:
         nodes = get(url, api_key, "/topology")["nodes"].values()

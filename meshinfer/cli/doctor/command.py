@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from rich.text import Text
@@ -18,7 +18,7 @@ from meshinfer.cli.asked_agent import agent_url
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Steps, out, print_json, printable
+from meshinfer.cli.terminal import Steps, err, out, print_json, printable
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -26,9 +26,23 @@ _MARKS = {"good": ("✓", "green"), "notice": ("!", "yellow"), "bad": ("✗", "r
 
 
 def doctor(
-    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    self_test: Annotated[
+        bool,
+        typer.Option(
+            "--self-test",
+            help="Instead, test tokens, memory and speed on this machine's device, and print a report for a bug tracker. "
+            "Takes a minute or two, and downloads nothing.",
+        ),
+    ] = False,
 ) -> None:
     """Say what is wrong on this machine and in the mesh, and what to do. Exit code 1 if something does not work."""
+    if self_test:
+        _self_test(home_or_default(home), api_key, as_json)
+        return
     steps = Steps()
     found: list[Finding] = []
     try:
@@ -42,6 +56,24 @@ def doctor(
     else:
         _show(found, home)
     if any(one.state == "bad" for one in found):
+        raise typer.Exit(1)
+
+
+def _self_test(home: Path, api_key: str, as_json: bool) -> None:
+    from meshinfer.cli.doctor import machine
+    from meshinfer.cli.doctor.self_test.parts import run_self_test
+
+    steps, (settings, _) = Steps(), machine.settings(home)
+    try:
+        report = run_self_test(steps.tell, settings.gpus, [api_key, settings.api_key])
+    finally:
+        steps.stop()
+    if as_json:
+        print_json(asdict(report))
+    else:
+        out.print(report.text(), soft_wrap=True, emoji=False)
+    if not report.passed:
+        err.print("Please report this, with the text above. It has no secrets, names or addresses.", style="bold")
         raise typer.Exit(1)
 
 
@@ -61,7 +93,7 @@ def _checks(
     yield "looking at disk and memory", one(machine.memory)
     yield "looking at the battery", one(machine.power)
     yield "looking at the battery", one(sleep)
-    yield "starting the engine; the first time this takes half a minute", one(partial(machine.engine, place))
+    yield "starting the engine; the first time this takes half a minute", partial(machine.devices, place)
     yield "asking the hub", machine.hub
     yield "asking the agent", lambda: _mesh(place, api, home, api_key)
 

@@ -1,0 +1,184 @@
+"""Holds all files and processes of a self-test, so that nothing of it remains, however it ends.
+
+Agents have their homes in a temporary directory, a join code of their own, and no discovery. They listen on loopback only.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError
+from meshinfer.base.nvidia import CPU, DEVICE_VARIABLE
+from meshinfer.cli.settings_file import VARIABLES
+from meshinfer.models.engine_process import without_secrets
+from meshinfer.testing.agent_process import AgentProcessError, RunningAgent, children, launch
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+
+_PRIVATE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--leave-at-battery", "0")
+_END_SECONDS = 10.0
+"""For killed processes to end, and for the thread that waited for them."""
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Sandbox:
+    """Starts agents and jobs in `directory`, and kills them."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.join_code = new_join_code().reveal()
+        self._environment = {name: value for name, value in without_secrets().items() if name not in VARIABLES.values()}
+        self._environment |= {
+            JOIN_CODE_VARIABLE: self.join_code,
+            "MESHINFER_HOME": str(directory / "no-agent"),
+            DEVICE_VARIABLE: CPU,
+            "HF_HOME": str(directory / "hub"),
+            "HF_HUB_OFFLINE": "1",
+            "PYTHONSAFEPATH": "1",  # the current directory may contain a file named mlx.py
+            "PYTHONFAULTHANDLER": "1",  # a crash in MLX then logs where it happened
+            "TMPDIR": str(directory),  # killed processes leave their temporary files
+        }
+        self._processes: list[subprocess.Popen[str]] = []
+        self._worker: threading.Thread | None = None
+        """The only thread that may start processes. One that has exceeded its time limit may not."""
+        self._lock = threading.Lock()
+        self._log_starts: dict[Path, int] = {}
+
+    def use_device(self, device: str) -> None:
+        """Let all later processes compute on this NVIDIA GPU only, given by its UUID, or on none."""
+        self._environment[DEVICE_VARIABLE] = device
+
+    def attempt(self, work: Callable[[], object], seconds: float) -> None:
+        """Run `work`, which may start processes. If it fails or is interrupted, all processes are killed.
+
+        Raises:
+            DeadlineExceeded: it took longer than `seconds`.
+            Exception: whatever `work` raised.
+        """
+        outcome: list[Exception | None] = []
+
+        def run() -> None:
+            try:
+                work()
+                outcome.append(None)
+            except Exception as error:  # noqa: BLE001 - raised again in the caller's thread
+                outcome.append(error)
+
+        self._log_starts = {path: path.stat().st_size for path in self.directory.glob("*.log")}
+        self._worker = threading.Thread(target=run, daemon=True)
+        self._worker.start()
+        self._worker.join(seconds)
+        if error := outcome[0] if outcome else DeadlineExceeded(f"did not end within {seconds:.0f} s"):
+            self.kill_all()
+            raise error
+
+    def logs(self) -> dict[str, str]:
+        """What each process has logged since the latest attempt began."""
+        return {
+            path.stem: text
+            for path in sorted(self.directory.glob("*.log"))
+            if (text := path.read_bytes()[self._log_starts.get(path, 0) :].decode(errors="replace").strip())
+        }
+
+    def start_agent(self, name: str, *options: str) -> RunningAgent:
+        """Start the agent of the home `name`, and wait until it serves."""
+        with self._starting():
+            agent = launch(
+                self.directory / name,
+                *("--name", name, *_PRIVATE, "--gpus", self._environment[DEVICE_VARIABLE], *options),
+                environment=self._environment,
+                log_file=self.directory / f"{name}.log",
+                ends_with_us=True,
+            )
+            self._processes.append(agent.process)
+        try:
+            agent.wait_started()
+        except AgentProcessError:  # its text repeats the log
+            raise MeshinferError(f"the agent {name} did not start") from None
+        return agent
+
+    def run_job(self, name: str, command: Sequence[str]) -> Any:
+        """Run a command, and return the JSON in its last line of output; None if there is none."""
+        with self._starting(), (self.directory / f"{name}.log").open("a") as log:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                env=self._environment,
+                start_new_session=True,
+            )
+            self._processes.append(process)
+        result: Any = None
+        with suppress(ValueError):
+            result = json.loads(process.communicate()[0].strip().rpartition("\n")[2])
+        if code := process.returncode:
+            status = f"signal {-code}" if code < 0 else f"exit code {code}"
+            is_explained = isinstance(result, dict) and "error" in result
+            raise MeshinferError(result["error"]["what"] if is_explained else f"{name} ended with {status}")
+        return result
+
+    def kill_all(self) -> None:
+        with self._lock:
+            worker, self._worker = self._worker, None
+            processes, self._processes = self._processes, []
+        kill(*processes)
+        if worker is not None and worker.is_alive():
+            worker.join(_END_SECONDS)
+        if worker is None or not worker.is_alive():  # closing a pipe waits for its reader
+            for pipe in (pipe for process in processes for pipe in (process.stdin, process.stdout) if pipe):
+                pipe.close()
+
+    @contextmanager
+    def _starting(self) -> Generator[None]:
+        with self._lock:
+            if threading.current_thread() is not self._worker:
+                raise MeshinferError("this part of the self-test has ended")
+            yield
+
+
+def kill(*processes: subprocess.Popen[str]) -> None:
+    """Kill processes and their descendants."""
+    alive = [process for process in processes if process.poll() is None]
+    for process in alive:
+        process.send_signal(signal.SIGSTOP)  # or it could start another process, or log the end of the others
+    for process in alive:
+        for each in children(process):
+            with suppress(psutil.Error):
+                each.kill()
+        process.kill()
+    for process in alive:
+        with suppress(subprocess.TimeoutExpired):  # stuck in a driver
+            process.wait(_END_SECONDS)
+
+
+@contextmanager
+def sandbox() -> Generator[Sandbox]:
+    """A sandbox that is removed at the end, also after Ctrl-C, SIGTERM or SIGHUP. Call this in the main thread."""
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN}
+
+    def handle(handler: Any) -> None:
+        for number in handlers:
+            signal.signal(number, handler)
+
+    made = Sandbox(Path(tempfile.mkdtemp(prefix="meshinfer-self-test-")))
+    try:
+        handle(signal.default_int_handler)
+        yield made
+    finally:
+        handle(signal.SIG_IGN)  # a second Ctrl-C would leave the model on the disk
+        made.kill_all()
+        shutil.rmtree(made.directory, ignore_errors=True)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

@@ -1,0 +1,137 @@
+"""Judges what the self-test has measured. Pure.
+
+Splitting, batching and chunking change the order of sums, and so the last bits of logits. Where two tokens are nearly
+tied, two correct runs may therefore choose differently, and all later tokens differ. So every token is judged by itself: by
+its *margin*, the change of mlx-lm's logits that would make it mlx-lm's choice after the same preceding tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from meshinfer.base.units import format_bytes
+from meshinfer.cli.bench.figures import Summary
+from meshinfer.cli.doctor.finding import Finding
+
+TIE_IN_16_BITS = 0.5
+"""The largest margin of a near tie. Logits near 12 have steps of 0.06 in bfloat16; a random token has a margin of 12."""
+TIE_IN_FLOAT32 = 1 / 32
+"""The CPU kernels round the inputs of products to 16-bit integers."""
+MEMORY_EXCESS = 0.1
+"""A node keeps this share of its memory in reserve, so a peak may exceed its promise by as much."""
+SLOW_SHARE = 0.75
+"""Below this share of mlx-lm's speed there is a warning."""
+PREDICTION_FACTOR = 2.0
+"""A prediction that is off by more gets a warning."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """What is asked of the model."""
+
+    name: str
+    prompt: tuple[int, ...]
+    count: int
+    seed: int | None = None
+    """None: greedy decoding."""
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """The tokens that a request got."""
+
+    request: Request
+    tokens: tuple[int, ...]
+
+
+def judge_tokens(
+    about: str,
+    completions: Sequence[Completion],
+    unsplit: Sequence[Completion],
+    margins: Mapping[Completion, Sequence[float]],
+    tie: float,
+) -> Finding:
+    """Compare completions with mlx-lm's choices, and with the `unsplit` ones. Either is empty if it is not known."""
+    for each in completions:
+        if len(each.tokens) != each.request.count:
+            text = f"the {each.request.name} response has {len(each.tokens)} tokens instead of {each.request.count}"
+            return Finding(about, text, state="bad")
+    for each in completions if margins else ():
+        if wrong := [index for index, margin in enumerate(margins[each]) if not margin <= tie]:  # or NaN
+            text = (
+                f"{len(wrong)} of {len(each.tokens)} tokens of the {each.request.name} response are wrong, first token "
+                f"{wrong[0] + 1}: its margin in mlx-lm's logits is {margins[each][wrong[0]]:.2g}, a near tie has up to {tie:.2g}"
+            )
+            return Finding(about, text, state="bad")
+    differing = [each.request.name for each in completions if unsplit and each not in unsplit]
+    count = f"{sum(len(each.tokens) for each in completions)} tokens"
+    if not margins:
+        if unsplit and not differing:
+            return Finding(about, f"{count}: the same as unsplit")
+        state = "differ from the unsplit ones, and " if differing else ""
+        return Finding(about, f"{count} {state}cannot be judged without mlx-lm's logits", state="notice")
+    ties = [margin for each in completions for margin in margins[each] if margin > 0]
+    text = "all are mlx-lm's choice"
+    if ties:
+        text = f"mlx-lm's choice, except at {len(ties)} near tie{'s' * (len(ties) > 1)} (margin up to {max(ties):.2g} of {tie:.2g})"
+    if differing:
+        text += f"; {len(differing)} of {len(completions)} responses leave the unsplit ones at a near tie"
+    elif unsplit:
+        text += "; the same as unsplit"
+    return Finding(about, f"{count}: {text}")
+
+
+@dataclass(frozen=True, slots=True)
+class RunnerMemory:
+    """The promise and the peaks of one runner, in bytes."""
+
+    name: str
+    promised: int
+    promised_arrays: int
+    """The part of the promise for weights, KV cache and activations."""
+    peak_arrays: int
+    """As MLX counts them. On a GPU this is device memory."""
+    peak_process: int
+    """Main memory as the kernel counts it. On a Mac it includes the GPU's arrays."""
+
+
+def judge_memory(runner: RunnerMemory, device: Literal["cpu", "metal", "cuda"]) -> Finding:
+    """Compare a runner's peak with its promise."""
+    arrays = f"arrays {format_bytes(runner.peak_arrays)} of {format_bytes(runner.promised_arrays)} promised"
+    process, promised = format_bytes(runner.peak_process), format_bytes(runner.promised)
+    if device == "cpu":
+        text = f"{runner.name}: {arrays}, process {process} of {promised}"
+    else:
+        text = f"{runner.name}: GPU {arrays} ({promised} with the runner), process {process}"
+    if not runner.peak_arrays:
+        return Finding("memory", f"{runner.name}: the runner reports no peak", state="bad")
+    # With CUDA the promise is of device memory, which the process's figure lacks.
+    peak = runner.peak_arrays if device == "cuda" else max(runner.peak_arrays, runner.peak_process)
+    if peak > runner.promised * (1 + MEMORY_EXCESS):
+        return Finding("memory", f"{text}; {peak / runner.promised - 1:.0%} above the promise", state="bad")
+    if device != "cpu" and runner.peak_arrays > runner.promised_arrays * (1 + MEMORY_EXCESS):
+        return Finding("memory", f"{text}; the arrays exceed their share", state="notice")
+    return Finding("memory", text)
+
+
+def judge_speed(about: str, own: Summary, mlx_lm: Summary | None, predicted: float | None) -> Finding:
+    """Compare tokens per second. Speed alone never fails the test."""
+    text, warnings = f"{_rate(own)} tokens/s", list[str]()
+    if mlx_lm is not None:
+        text += f", {own.median / mlx_lm.median:.0%} of mlx-lm's {_rate(mlx_lm)}"
+        if own.median < SLOW_SHARE * mlx_lm.median:
+            warnings.append("slower than mlx-lm")
+    if predicted:
+        text += f"; predicted {predicted:.0f}"
+        if not 1 / PREDICTION_FACTOR <= own.median / predicted <= PREDICTION_FACTOR:
+            warnings.append("far from the prediction")
+    else:
+        warnings.append("no prediction from measured speeds")
+    return Finding(about, f"{text}: {', '.join(warnings)}", state="notice") if warnings else Finding(about, text)
+
+
+def _rate(summary: Summary) -> str:
+    digits = 1 if summary.median < 100 else 0
+    return f"{summary.median:.{digits}f} ({summary.lowest:.{digits}f} to {summary.highest:.{digits}f})"
