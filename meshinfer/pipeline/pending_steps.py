@@ -50,10 +50,11 @@ class PendingSteps:
     Args:
         stages: number of stages.
         later_layers: layers of the later stages for each layer of the first one.
+        compile_seconds: how much longer than usual a step may take, because stages compile kernels for it.
     """
 
-    def __init__(self, stages: int, later_layers: float) -> None:
-        self._stages, self._later_layers = stages, later_layers
+    def __init__(self, stages: int, later_layers: float, compile_seconds: float = 0.0) -> None:
+        self._stages, self._later_layers, self._compile_seconds = stages, later_layers, compile_seconds
         self.timeout = StepTimeout(stages)
         self._steps: deque[PendingStep] = deque()
         self._issued = 0
@@ -123,7 +124,7 @@ class PendingSteps:
             allowed = max(allowed, self.timeout.allowance(control.rows[0][2], control.context_tokens))
         # No average predicts a step that copies a long KV cache, but the first stage had to copy its part as well.
         allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))
-        return oldest.step, max(oldest.sent_at, self._answered_at), allowed
+        return oldest.step, max(oldest.sent_at, self._answered_at), allowed + self._compile_seconds
 
     def wait_again(self, now: float) -> None:
         """Begin the wait for the oldest step anew."""

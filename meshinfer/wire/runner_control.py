@@ -28,6 +28,8 @@ class StepsInFlight:
     """Maximum number of prefill steps while other sessions wait for tokens."""
     fuses_attention: bool = False
     """No stage holds the attention scores of a chunk in memory, so chunks keep their size at any position."""
+    compile_seconds: Annotated[float, finite(0)] = 0.0
+    """How much longer than usual a step may take, because stages compile kernels for it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,7 @@ from meshinfer.serving.instances import AHEAD, Instance
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, EpochBook, StaleEpoch
 from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
 from meshinfer.serving.seats.instance_changes import SeatInView, decide
-from meshinfer.serving.seats.runner_progress import is_late
+from meshinfer.serving.seats.runner_progress import RunnerProgress, is_late
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.placement import Placement
@@ -83,11 +83,19 @@ change."""
 class SeatLedger:
     """All seats of this node, and the memory that is promised to them."""
 
-    def __init__(self, node_id: NodeId, usable_bytes: int, lease_seconds: float, load_stall_seconds: float) -> None:
+    def __init__(
+        self,
+        node_id: NodeId,
+        usable_bytes: int,
+        lease_seconds: float,
+        load_stall_seconds: float,
+        compile_seconds: float = 0.0,
+    ) -> None:
         self._node_id = node_id
         self._usable_bytes = usable_bytes
         self._lease_seconds = lease_seconds
-        self._load_stall_seconds = load_stall_seconds
+        self._load_stall_seconds = load_stall_seconds + compile_seconds
+        self._compile_seconds = compile_seconds
         self._seats: dict[SeatKey, HeldSeat] = {}
         """Seats that are leased, have a runner, or failed and are still announced."""
         self._checked_at = 0.0
@@ -216,7 +224,7 @@ class SeatLedger:
                 None,
             )
             if warm is None:
-                seat.state = "loading"
+                seat.state, seat.watch = "loading", RunnerProgress(compile_seconds=self._compile_seconds)
                 if seat.key.epoch == AHEAD:
                     seat.lapses_at = now + AHEAD_SECONDS
                 started.append(StartRunner(seat.key, seat.placement))

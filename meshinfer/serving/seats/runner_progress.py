@@ -16,6 +16,8 @@ A runner that is loading gets more time (docs/failures.md has the reasons for al
 
     silent    after three times as long, since the disk and other processes' memory delay it
     stalled   it has not finished a layer in the time that the layer's size allows
+
+On CUDA, any step may be the first to need a kernel, and compile it. So steps and the end of loading get `compile_seconds` more.
 """
 
 from __future__ import annotations
@@ -110,6 +112,8 @@ class RunnerProgress:
     """Checks since it last finished a layer, late ones excluded."""
     next_bytes: int = 0
     """Size of the layer that it is loading; 0 if it is loading none."""
+    compile_seconds: float = 0.0
+    """See `NodeCard.compile_seconds`."""
 
     def heard(self, message: RunnerMessage, now: float) -> RunnerProgress:
         if isinstance(message, Listening | Loading):
@@ -125,7 +129,7 @@ class RunnerProgress:
             heard_at=now,
             silent_looks=0,
             longest_gap_seconds=max(min(gap, LONGEST_GAP_SECONDS), GAP_FADES * self.longest_gap_seconds),
-            stuck_beats=stuck_beats if message.busy_seconds > _allowed_seconds(message) else 0,
+            stuck_beats=stuck_beats if message.busy_seconds > _allowed_seconds(message) + self.compile_seconds else 0,
             steps=message.steps,
             waits_since=min(self.waits_since, now) if waits else math.inf,
         )
@@ -144,7 +148,9 @@ class RunnerProgress:
         the node was suspended or overloaded.
         """
         by_size = LAYER_FLOOR_SECONDS + self.next_bytes / SLOWEST_BYTES_PER_SECOND
-        return self.idle_looks * LOOK_SECONDS >= (by_size if self.next_bytes else UNCOUNTED_SECONDS)
+        return self.idle_looks * LOOK_SECONDS >= (
+            by_size if self.next_bytes else UNCOUNTED_SECONDS + self.compile_seconds
+        )
 
     def is_stuck(self, factor: float = 1.0) -> bool:
         return self.stuck_beats >= math.ceil(factor * STUCK_BEATS)

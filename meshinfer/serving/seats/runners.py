@@ -327,7 +327,8 @@ class SeatRunners:
         if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
             micro_batches = min(micro_batches, len(placement.stages))
         fuses = all(fuses_attention(held.card, topology.by_id[node].arithmetic) for node in placement.node_ids)
-        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses)
+        compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
+        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds)
 
     # --- messages and checks of runners ----------------------------------------------------------
 

@@ -56,6 +56,7 @@ class SeatService:
             this_node.own_card().memory_usable_bytes,
             settings.lease_seconds,
             settings.load_stall_seconds,
+            this_node.own_card().compile_seconds,
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
         self._deadline_changed = trio.Event()
