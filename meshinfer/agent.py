@@ -47,7 +47,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions
 from meshinfer.serving.machine.battery import until_low
-from meshinfer.serving.machine.facts import MachineFacts, measure_machine
+from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, further_settings, keep_running, take_device, warn_of_unused
 from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
@@ -163,6 +163,7 @@ async def run_agent(
         )
         on_step("measuring this machine")
         settings, machine, other_gpus = await take_device(settings, _measure, warn_of_unused, further)
+        settings = settings_on(machine, settings)
         models_home = further.main_home if further else settings.home
         store = ModelStore(settings.models_path, models_home)
         parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
@@ -218,7 +219,9 @@ async def run_agent(
             this_node.announce,
             lambda: runners.heartbeats().values(),
             machine.device_memory_bytes,
+            gpu_free=gpu_free_bytes if machine.is_discrete else None,
         )
+        runners.ran_out_of_memory = memory.ran_out
         speed_probe = node_probe(
             this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit
         )
@@ -311,6 +314,7 @@ async def _measure(settings: Settings) -> MachineFacts:
         settings.memory_limit_bytes,
         settings.memory_reserve,
         limit_follows=settings.memory_limit_follows,
+        limit_share=settings.memory_limit_share,
     )
 
 

@@ -16,6 +16,8 @@ PROBE_BYTES_PER_HOUR = 512 * 1024**2
 
 RUNNER_OVERHEAD_BYTES = (85 if sys.platform.startswith("linux") else 192) * 1024**2
 """80 to 95 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so this is an upper limit there."""
+CUDA_RUNNER_OVERHEAD_BYTES = 512 * 1024**2
+"""The default on a discrete GPU: an estimate for a process's CUDA context, kernels and workspaces."""
 
 
 def default_home() -> Path:
@@ -101,6 +103,8 @@ class Settings:
     """Memory for all models together. 0: the available memory minus the reserve."""
     memory_limit_follows: bool = field(default=False, kw_only=True)
     """The limit is only an upper bound: less is offered while less is available. `--memory 50%` sets it."""
+    memory_limit_share: float = field(default=0.0, kw_only=True)
+    """An upper bound as a share of main memory, or of a discrete GPU's, in place of the limit. `--memory 50%` sets it. 0: none."""
     memory_reserve: float = 0.1
     """Share of usable memory that is never leased. Raising it wastes memory; lowering it risks swapping."""
     runner_overhead_bytes: int = RUNNER_OVERHEAD_BYTES

@@ -45,6 +45,7 @@ _RANGES: Mapping[str, tuple[float, float]] = {
     "listen_port": (0, 65535),
     "api_port": (0, 65535),
     "memory_reserve": (0, 0.99),
+    "memory_limit_share": (0, 1),
     "leave_at_battery_percent": (0, 100),
     **dict.fromkeys(("context_tokens", "concurrency", "prefill_chunk_tokens", "instances_per_model"), (1, math.inf)),
     **dict.fromkeys(("request_queue_limit", "api_body_limit_bytes"), (1, math.inf)),
@@ -109,13 +110,19 @@ def with_values(settings: Settings, assignments: Iterable[str]) -> Settings:
             raise BadInput(f"{assignment!r} has no value", expected="NAME=VALUE")
         values[field] = parse_value(field, text)
         if field == "memory_limit_bytes":
-            values["memory_limit_follows"] = is_share(text)
+            values |= share_settings(text)
     return replace(settings, **values)
 
 
 def is_share(memory: object) -> bool:
     """Whether an amount of memory is a percentage, which is only an upper limit. A size is always offered."""
     return str(memory).rstrip().endswith("%")
+
+
+def share_settings(memory: object) -> dict[str, Any]:
+    """The further settings that a valid amount of memory implies. Only the agent knows of which device a share is."""
+    share = float(str(memory).strip().removesuffix("%")) / 100 if is_share(memory) else 0.0
+    return {"memory_limit_follows": is_share(memory), "memory_limit_share": share}
 
 
 def parse_value(field: str, given: object, base: Path = Path()) -> Any:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.base.files import write_atomically
-from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, shown_name
+from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, share_settings, shown_name
 from meshinfer.config import Settings, default_home
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def chosen_values(home: Path) -> dict[str, Chosen]:
             raise BadInput(f"{path}: {shown_name(field)} is set twice, under two names", do="delete one of the lines")
         chosen[field] = Chosen(value, "file")
         if field == "memory_limit_bytes" and is_share(given):
-            shares["memory_limit_follows"] = Chosen(True, "file")
+            shares = {each: Chosen(implied, "file") for each, implied in share_settings(given).items()}
     chosen = shares | chosen
     if SECRETS & chosen.keys():
         with suppress(OSError):  # an editor creates files that everybody can read

@@ -16,15 +16,20 @@ from typing import Any, NamedTuple
 import psutil
 import pytest
 
+from meshinfer.base.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.base.process_memory import peak_resident_bytes, resident_bytes
 from meshinfer.base.units import GIB, MIB
+from meshinfer.cli.doctor.machine import engine
+from meshinfer.cli.settings import with_values
+from meshinfer.cli.settings_file import FILE_NAME, settings_of
+from meshinfer.config import Settings
 from meshinfer.models.catalogue import KNOWN, KnownModel
 from meshinfer.planning.memory import activation_bytes, fuses_attention
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.machine import available_memory, facts
-from meshinfer.serving.machine.facts import EngineFacts, measure_machine
+from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
 from meshinfer.serving.machine.usable_memory import children_bytes
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
@@ -106,6 +111,23 @@ async def test_a_mac_offers_its_file_cache_up_to_metals_limit(
     assert await offer(tmp_path) == pytest.approx(offered_gib * GIB, abs=MIB)
 
 
+async def test_a_raised_wired_limit_counts_until_a_restart(
+    mac: Mac, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    usual = 16 * GIB * 2 // 3
+    assert await offer(tmp_path, 13 * GIB) == usual
+    assert "sudo sysctl iogpu.wired_limit_mb=13312" in caplog.text
+    mac.wired_limit_mb = 13_312
+    assert await offer(tmp_path, 13 * GIB) == 13 * GIB
+    mac.wired_limit_mb = 0
+    assert await offer(tmp_path, 13 * GIB) == usual
+
+
+def test_doctor_names_metals_limit(mac: Mac, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(DEVICE_VARIABLE, "")  # doctor sets it
+    assert engine(tmp_path).text == "computes on Apple M3, which may use 10.67 GiB of the memory"
+
+
 def test_the_memory_of_a_process_includes_metals_buffers(mac: Mac, monkeypatch: pytest.MonkeyPatch) -> None:
     child = SimpleNamespace(pid=2, memory_info=lambda: SimpleNamespace(rss=GIB))
     monkeypatch.setattr(psutil.Process, "children", lambda _self, recursive: [child])
@@ -118,6 +140,59 @@ def test_missing_system_calls_leave_psutils_figures(mac: Mac, monkeypatch: pytes
     assert available_memory.available_bytes() == mac.virtual_memory().available
     assert available_memory.wired_limit_bytes() == 0
     assert resident_bytes() == pytest.approx(psutil.Process().memory_info().rss, rel=0.1)
+
+
+# --- a discrete GPU ---------------------------------------------------------------------------------
+
+
+async def on_a_card(monkeypatch: pytest.MonkeyPatch, settings: Settings, ram_gib: int, card_gib: int) -> MachineFacts:
+    """The facts of a machine whose desktop takes 1 GiB of the card."""
+    gpu = Gpu(0, "GPU-a", "NVIDIA", card_gib * GIB, (card_gib - 1) * GIB)
+
+    async def ask(_home: Path) -> EngineFacts:
+        return EngineFacts(gpu.name, False, gpu.free_bytes)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "linux")
+        patch.setattr(facts, "engine_facts", ask)
+        patch.setattr(facts, "own_gpu", lambda: gpu)
+        patch.setattr(facts, "total_bytes", lambda: ram_gib * GIB)
+        patch.setattr(facts, "available_bytes", lambda: ram_gib * GIB // 2)
+        limit, follows, share = settings.memory_limit_bytes, settings.memory_limit_follows, settings.memory_limit_share
+        return await measure_machine(settings.home, limit, 0.1, limit_follows=follows, limit_share=share)
+
+
+@pytest.mark.parametrize(
+    ("memory", "ram_gib", "card_gib", "offered_gib"),
+    [
+        ("0", 16, 24, 20.7),
+        ("20GiB", 16, 24, 20),
+        ("50%", 16, 24, 12),
+        ("0", 32, 8, 6.3),
+        ("16GiB", 32, 8, 8),
+        ("50 %", 32, 8, 4),
+        ("100%", 32, 8, 6.3),
+    ],
+)
+async def test_a_discrete_gpu_offers_its_own_memory(
+    memory: str, ram_gib: int, card_gib: int, offered_gib: float, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / FILE_NAME).write_text('memory = "25%"')
+    machine = await on_a_card(monkeypatch, with_values(settings_of(tmp_path), [f"memory={memory}"]), ram_gib, card_gib)
+    assert machine.memory_total_bytes == card_gib * GIB
+    assert machine.memory_usable_bytes == pytest.approx(offered_gib * GIB, abs=MIB)
+
+
+async def test_a_stored_share_and_a_runners_overhead_are_those_of_the_card(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / FILE_NAME).write_text('memory = "25%"')
+    stored = settings_of(tmp_path)
+    machine = await on_a_card(monkeypatch, stored, 32, 8)
+    fitted = settings_on(machine, stored)
+    assert (fitted.memory_limit_bytes, fitted.memory_limit_follows) == (2 * GIB, True)
+    assert fitted.runner_overhead_bytes == 512 * MIB
+    assert settings_on(machine, replace(stored, runner_overhead_bytes=GIB)).runner_overhead_bytes == GIB
 
 
 # --- the catalogue ----------------------------------------------------------------------------------

@@ -90,7 +90,7 @@ def disk(home: Path, models_dir: Path | None = None) -> Finding:
 
 
 def memory() -> Finding:
-    """What runners could use now."""
+    """The main memory that is available now. `devices` tells that of a GPU."""
     free = available_bytes()
     text = f"{format_bytes(free)} of {format_bytes(total_bytes())} available"
     if free < LITTLE_MEMORY_BYTES:
@@ -126,7 +126,11 @@ def devices(home: Path) -> list[Finding]:
             found = [Finding("engine", error.what, error.do, "bad")]
         else:
             slow = Finding("engine", facts.slow_because, "", "notice")
-            found = [slow if facts.slow_because else Finding("engine", f"computes on {facts.accelerator}")]
+            text = f"computes on {facts.accelerator}"
+            if facts.device_memory_bytes:
+                size = format_bytes(facts.device_memory_bytes)
+                text += f", which has {size} free" if facts.is_discrete else f", which may use {size} of the memory"
+            found = [slow if facts.slow_because else Finding("engine", text)]
             found += [Finding("gpu", f"{share.gpu} computes too, as a further node") for share in others]
     return found + [Finding("gpu", each.text, each.do, "notice" if each.do else "good") for each in unused]
 

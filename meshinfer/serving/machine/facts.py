@@ -15,7 +15,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +25,12 @@ import meshinfer
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import digest_hex
-from meshinfer.base.nvidia import mlx_library
+from meshinfer.base.nvidia import mlx_library, own_gpu
+from meshinfer.base.units import MIB, format_bytes
 from meshinfer.base.usable_cores import usable_cores
+from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
 from meshinfer.models.engine_process import engine_command, run_engine
-from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
+from meshinfer.serving.machine.available_memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.serving.machine.usable_memory import offered_bytes
 
@@ -49,12 +51,17 @@ class EngineFacts:
     accelerator: str
     computes_float32: bool
     device_memory_bytes: int | None
-    """None: it computes in main memory."""
+    """Metal's limit, or the free memory of a discrete GPU. None on a CPU."""
     keeps_weights: bool = False
     kernels: str = ""
     """File of the CPU kernels that it uses; empty if it uses none."""
     slow_because: str = ""
     """Why it computes slower than it could, and what to do."""
+
+    @property
+    def is_discrete(self) -> bool:
+        """Whether the device has memory of its own."""
+        return self.device_memory_bytes is not None and sys.platform != "darwin"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,17 +74,21 @@ class MachineFacts:
     keeps_weights: bool
     cpu_cores: int
     memory_total_bytes: int
+    """Main memory, or that of a discrete GPU."""
     memory_usable_bytes: int
     """At the start; `usable_memory` follows it from then on."""
     device_memory_bytes: int | None = None
     kernels: str = ""
-    """See `EngineFacts`."""
+    is_discrete: bool = False
+    """For these three, see `EngineFacts`."""
 
 
 async def measure_machine(
-    home: Path, memory_limit_bytes: int, memory_reserve: float, *, limit_follows: bool = False
+    home: Path, memory_limit_bytes: int, memory_reserve: float, *, limit_follows: bool = False, limit_share: float = 0.0
 ) -> MachineFacts:
     """The machine's facts. For the usable memory, see `usable_memory.offered_bytes`.
+
+    A `limit_share` of the total memory takes the place of the limit, as an upper bound.
 
     Raises:
         MeshinferError: the engine cannot be loaded; the text has the engine's own error.
@@ -85,9 +96,21 @@ async def measure_machine(
     engine = await engine_facts(home)
     if engine.slow_because:
         log.warning("%s", engine.slow_because)
-    total = total_bytes()
-    ceiling = (total if engine.device_memory_bytes is None else engine.device_memory_bytes) * (1 - memory_reserve)
-    usable = offered_bytes(available_bytes(), total, memory_limit_bytes, memory_reserve, ceiling, follows=limit_follows)
+    room, total, metal = available_bytes(), total_bytes(), engine.device_memory_bytes
+    if engine.is_discrete:
+        gpu, room, metal = await trio.to_thread.run_sync(own_gpu), engine.device_memory_bytes or 0, None
+        total = max(room, gpu.total_bytes if gpu else 0)
+    limit, follows = (int(limit_share * total), True) if limit_share else (memory_limit_bytes, limit_follows)
+    usable = offered_bytes(room, total, limit, memory_reserve, follows=follows, device_bytes=metal)
+    if engine.device_memory_bytes is not None and not follows and usable < limit:
+        can_raise = not engine.is_discrete and limit < total
+        do = f". `sudo sysctl iogpu.wired_limit_mb={-(-limit // MIB)}` raises that until the next restart"
+        log.warning(
+            "this node offers %s instead of %s, because its GPU cannot use more%s",
+            format_bytes(usable),
+            format_bytes(limit),
+            do if can_raise else "",
+        )
     return MachineFacts(
         platform=f"{platform.system()} {platform.machine()}",
         accelerator=engine.accelerator,
@@ -98,7 +121,24 @@ async def measure_machine(
         memory_usable_bytes=usable,
         device_memory_bytes=engine.device_memory_bytes,
         kernels=engine.kernels,
+        is_discrete=engine.is_discrete,
     )
+
+
+def settings_on(machine: MachineFacts, settings: Settings) -> Settings:
+    """`settings` with the sizes that depend on the device. Pure."""
+    if settings.memory_limit_share:
+        limit = int(settings.memory_limit_share * machine.memory_total_bytes)
+        settings = replace(settings, memory_limit_bytes=limit, memory_limit_follows=True)
+    if machine.is_discrete and settings.runner_overhead_bytes == RUNNER_OVERHEAD_BYTES:
+        settings = replace(settings, runner_overhead_bytes=CUDA_RUNNER_OVERHEAD_BYTES)
+    return settings
+
+
+def gpu_free_bytes() -> int | None:
+    """Free memory of this agent's discrete GPU; None if the driver does not tell. Blocks."""
+    gpu = own_gpu()
+    return gpu.free_bytes if gpu and gpu.total_bytes else None
 
 
 async def engine_facts(home: Path) -> EngineFacts:
@@ -112,7 +152,7 @@ async def engine_facts(home: Path) -> EngineFacts:
     facts = await trio.to_thread.run_sync(_read_cached, cache_file, key)
     if facts is None:
         facts = await _ask_engine()
-        if facts.device_memory_bytes is not None and sys.platform != "darwin":
+        if facts.is_discrete:
             return facts  # CUDA reports the memory that is free at this moment
         text = json.dumps({"key": key, "facts": asdict(facts)})
         try:
@@ -131,6 +171,7 @@ def _key() -> str:
     with suppress(OSError):  # both backends own this file, and installing one of them again replaces it
         versions.append(str(mlx_library().stat().st_size))
     settings = [os.environ.get(name, "") for name in ENGINE_VARIABLES]
+    settings.append(str(wired_limit_bytes() or ""))  # Metal's limit follows it
     compiler = shutil.which("g++") or ""
     # Updates of a clone keep the version, and may mend kernels that did not compile.
     kernels = [path.read_bytes() for path in sorted(KERNEL_SOURCES.glob("*.[hc]*"))]
