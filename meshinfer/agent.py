@@ -46,6 +46,7 @@ from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions
+from meshinfer.serving.machine.awake import stay_awake
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, further_settings, keep_running, take_device, warn_of_unused
@@ -262,6 +263,8 @@ async def run_agent(
                 nursery.start_soon(
                     _ask_to_leave_on_low_battery, settings.leave_at_battery_percent, asked, name="battery"
                 )
+                if settings.stay_awake:
+                    nursery.start_soon(stay_awake, partial(_is_working, serving, pieces, transfers), name="stay awake")
                 async with trio.open_nursery() as http:
                     close = trio.Event()
                     texts = TextProcesses()
@@ -340,6 +343,11 @@ async def _ask_to_leave_on_low_battery(percent: float, asked: trio.Event) -> Non
         left = await until_low(percent)
         log.warning("the battery is at %.0f %% and not charged: leaving the mesh", left.percent)
         asked.set()
+
+
+def _is_working(serving: Serving, pieces: PieceProcess, transfers: Transfers) -> bool:
+    """Whether this node answers, loads a model, or sends or receives its files."""
+    return serving.is_working() or pieces.is_running or bool(transfers.reports())
 
 
 async def _set_when_cancelled(asked: trio.Event) -> None:

@@ -111,6 +111,8 @@ class Settings:
     """Memory of a runner besides its arrays: Python, libraries, freed memory and copies of inputs."""
     leave_at_battery_percent: float = 5.0
     """Leave the mesh when the battery is not charging and has this much left, which is a minute or two of work. 0: never."""
+    stay_awake: bool = field(default=True, kw_only=True)
+    """Prevent idle sleep while this node answers, loads a model or transfers its files. A closed lid still suspends it."""
 
     # --- placement ---
     context_tokens: int = 4096

@@ -27,9 +27,9 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import is_answering
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
-from meshinfer.mesh import lan_access
-from meshinfer.transport.addresses import lan_interfaces
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
+
+# ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
 
 LOG_NAME = "agent.log"
 START_SECONDS = 300.0
@@ -73,19 +73,24 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
 
 def _has_lost_the_lan(home: Path, url: str) -> bool:
     """Whether an idle background agent would get the local network by a restart from this terminal."""
+    from meshinfer.mesh.lan_access import refused_multicast
+    from meshinfer.transport.addresses import lan_interfaces
+
     if sys.platform != "darwin" or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
         return False
-    return lan_access.refused_multicast(lan_interfaces()) == "none" and not is_busy(home)
+    return refused_multicast(lan_interfaces()) == "none" and not is_busy(home)
 
 
 def lan_refusal(url: str, api_key: str) -> str:
     """The agent's warning that its system refuses it the local network; empty if it has none or does not answer."""
+    from meshinfer.mesh.lan_access import REFUSED
+
     try:
         own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
     except MeshinferError:
         return ""
     warning: str = own.get("warning", "")
-    return printable(warning) if warning.startswith(lan_access.REFUSED) else ""
+    return printable(warning) if warning.startswith(REFUSED) else ""
 
 
 def runs_in_background(home: Path) -> bool:
@@ -183,6 +188,8 @@ def _await_agent(home: Path, process: subprocess.Popen[bytes] | None = None) -> 
 
 
 def _start(home: Path, environment: Mapping[str, str]) -> str:
+    from meshinfer.mesh.lan_access import DETACHED_VARIABLE
+
     # -P: a folder named meshinfer in the working directory is not the package.
     command = [sys.executable, "-P", "-m", "meshinfer.cli", "up", "--home", str(home)]
     settings = settings_of(home)
@@ -208,7 +215,7 @@ def _start(home: Path, environment: Mapping[str, str]) -> str:
                     **paths,
                     "MESHINFER_HOME": str(home),
                     "FORCE_COLOR": "0",
-                    lan_access.DETACHED_VARIABLE: "1",
+                    DETACHED_VARIABLE: "1",
                 },
                 start_new_session=True,
             )

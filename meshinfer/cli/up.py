@@ -30,7 +30,7 @@ from meshinfer.base.errors import BadInput, only_error_in
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.details import without_details
 from meshinfer.cli.hints import home_option, with_home
-from meshinfer.cli.membership import print_invitation
+from meshinfer.cli.membership import print_invitation, warn_of_wsl_nat
 from meshinfer.cli.options import (
     HomeOption,
     host_name,
@@ -330,6 +330,15 @@ def up(
             help="NVIDIA GPUs to use, by their numbers in nvidia-smi. none: compute on the CPU.",
         ),
     ] = None,
+    stay_awake: Annotated[
+        bool | None,
+        typer.Option(
+            "--stay-awake/--no-stay-awake",
+            show_default="on",
+            rich_help_panel=_MACHINE,
+            help="Prevent idle sleep while this node answers, loads a model or transfers its files (also: MESHINFER_STAY_AWAKE).",
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running answers.
 
@@ -356,6 +365,7 @@ def up(
         "context_tokens": context,
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
+        "stay_awake": stay_awake,
         "keep_alive_seconds": keep_alive,
         "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *models_to_pin(home, pin or ())])),
     }
@@ -374,6 +384,8 @@ def up(
         err.print(f"{shortage}. This node only passes requests on.", style="yellow", soft_wrap=True)
     _take_home(settings, pin or ())
     _log_to_stderr(verbose, settings.home, for_people=not as_json and not verbose)
+    if not settings.loopback and not settings.listen_host.startswith("127."):
+        warn_of_wsl_nat()
     steps = Steps()
     try:
         _run(settings, steps, as_json=as_json, with_stdin=with_stdin)

@@ -26,7 +26,7 @@ def _commands() -> dict[str, set[str]]:
             option
             for each in command.params
             if not getattr(each, "hidden", False)
-            for option in each.opts
+            for option in (*each.opts, *each.secondary_opts)
             if option.startswith("--")
         }
         for sub_name, sub in getattr(command, "commands", {}).items():

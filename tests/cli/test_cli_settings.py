@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput
+from meshinfer.cli import app, up
 from meshinfer.cli.settings import with_values
 from meshinfer.config import Settings
 
@@ -39,3 +42,24 @@ def test_values_get_the_type_of_their_setting() -> None:
 def test_wrong_names_and_values_are_refused(wrong: str) -> None:
     with pytest.raises(BadInput, match="expected"):
         with_values(USUAL, [wrong])
+
+
+@pytest.mark.parametrize(
+    ("file", "variable", "options", "stays_awake"),
+    [
+        ("", "", [], True),
+        ("stay_awake = false", "", [], False),
+        ("", "false", [], False),
+        ("", "", ["--no-stay-awake"], False),
+        ("stay_awake = false", "0", ["--stay-awake"], True),
+    ],
+)
+def test_the_owner_can_let_the_machine_sleep(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str, variable: str, options: list[str], stays_awake: bool
+) -> None:
+    (tmp_path / "settings.toml").write_text(file)
+    monkeypatch.setenv("MESHINFER_STAY_AWAKE", variable)
+    monkeypatch.setattr(up, "_run", run := Mock())
+    monkeypatch.setattr(up, "_log_to_stderr", Mock())
+    assert CliRunner().invoke(app, ["up", "--home", str(tmp_path), *options]).exit_code == 0
+    assert run.call_args.args[0].stay_awake is stays_awake

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import platform
 from pathlib import Path
+from unittest.mock import Mock
 
 import ifaddr
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import app
+from meshinfer.cli import app, up
+from meshinfer.cli.doctor import command
 from meshinfer.transport.addresses import dialable_hosts, is_behind_wsl_nat, lan_interfaces
 from meshinfer.transport.mesh_key import new_join_code
 
@@ -47,10 +49,19 @@ def test_without_wslinfo_only_an_old_wsl_2_has_nat(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("mode", ["nat", "mirrored"])
-def test_join_and_invite_explain_nat(tmp_path: Path, mode: str) -> None:
+def test_up_join_and_invite_explain_nat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    monkeypatch.setattr(up, "_run", Mock())
+    monkeypatch.setattr(up, "_log_to_stderr", Mock())
     set_mode(tmp_path, mode)
-    for command in (["join", new_join_code().reveal()], ["invite"]):
-        done = CliRunner().invoke(app, [*command, "--home", str(tmp_path / "home")])
+    for words in (["up"], ["join", new_join_code().reveal()], ["invite"]):
+        done = CliRunner().invoke(app, [*words, "--home", str(tmp_path / "home")])
         assert done.exit_code == 0
         assert (REMEDY in done.stderr) == (mode == "nat")
         assert REMEDY not in done.stdout
+
+
+def test_doctor_explains_nat(tmp_path: Path) -> None:
+    set_mode(tmp_path, "nat")
+    (found,) = dict(command._checks(tmp_path, None, None, ""))["looking at the network"]()
+    assert found.state == "notice"
+    assert REMEDY in found.do

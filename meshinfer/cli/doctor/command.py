@@ -92,7 +92,8 @@ def _checks(
     yield "looking at disk and memory", one(partial(machine.disk, place, settings.models_dir))
     yield "looking at disk and memory", one(machine.memory)
     yield "looking at the battery", one(machine.power)
-    yield "looking at the battery", one(sleep)
+    yield "looking at the battery", one(partial(sleep, settings.stay_awake))
+    yield "looking at the network", one(machine.wsl)
     yield "starting the engine; the first time this takes half a minute", partial(machine.devices, place)
     yield "asking the hub", machine.hub
     yield "asking the agent", lambda: _mesh(place, api, home, api_key)

@@ -30,6 +30,7 @@ from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
 from meshinfer.serving.machine.battery import battery
+from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
 
 LITTLE_DISK_BYTES = 5 * GIB
 """A model of 8 billion weights with 4 bits each has 4.5 GiB."""
@@ -151,6 +152,12 @@ def local_network(home: Path) -> Finding | None:
     known = [address for addresses in AddressBook(home / FILE_NAME).entries().values() for address in addresses]
     text, _, do = trio.run(refusal, [*settings(home)[0].peers, *known]).partition(". ")
     return Finding("network", text, do, "bad") if text else None
+
+
+def wsl() -> Finding | None:
+    """None unless WSL hides this machine from the LAN."""
+    text, _, do = WSL_NAT.partition(". ")
+    return Finding("network", text, do, "notice") if is_behind_wsl_nat() else None
 
 
 def hub() -> list[Finding]:
