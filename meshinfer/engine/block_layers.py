@@ -2,8 +2,8 @@
 
 The config of such a model names the type of each layer's blocks (`BLOCKS`). The CPU kernels compute with them: their
 `quantized_matmul` takes GGUF's types as further modes. Other engines convert the blocks when they load a layer
-(`convert_blocks`). A layer that is not converted works there, too, but would convert its blocks at each step: enough to
-describe a model.
+(`convert_blocks`), and GPUs then compute in bfloat16. A layer that is not converted works there, too, but would convert
+its blocks at each step: enough to describe a model.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from mlx.nn.layers.distributed import shard_inplace
 from mlx.utils import tree_map_with_path
 from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
-from meshinfer.engine.gguf_blocks import GROUP, converted_bytes, packing, to_float32, to_mlx
+from meshinfer.engine.gguf_blocks import GROUP, converted_bytes, packing, scale_bytes, to_float32, to_mlx
 from meshinfer.engine.platform import prepare_process
 from meshinfer.models.gguf_header import BLOCK_SIZES
 
@@ -49,6 +49,11 @@ class BlockLayer(nn.Module):
     def additional_bytes(self) -> int:
         """How much larger the blocks are after a conversion."""
         return converted_bytes(self.mode, self.weight_count) - self.weight.nbytes
+
+    @property
+    def scale_bytes(self) -> int:
+        """Size of the float32 scales and biases after a conversion."""
+        return scale_bytes(self.mode, self.weight_count)
 
     def quantised(self) -> dict[str, Any]:
         """What MLX's functions for quantised weights need, besides the inputs."""

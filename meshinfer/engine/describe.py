@@ -31,7 +31,7 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import KIB
-from meshinfer.engine.block_layers import BlockLayer
+from meshinfer.engine.block_layers import BLOCKS, BlockLayer
 from meshinfer.engine.headers import checked_weight_files
 from meshinfer.engine.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
 from meshinfer.engine.stage import Stage, state_of
@@ -85,7 +85,7 @@ def describe_with_uses(
         model, config = open_model(directory)
     structure = Structure.probe(model)
     shares = _shares(model, structure)
-    more = _conversions(model)
+    more = _conversions(model) if BLOCKS in config else {}
     uses = tensor_uses(tensors, _groups(model, shares))
     boundaries = [structure.carried_arrays[cut] for cut in structure.cut_points]
     text = _text_config(config)
@@ -107,7 +107,7 @@ def describe_with_uses(
             (sum(math.prod(axis for axis in array.axes if isinstance(axis, int)) for array in b) for b in boundaries),
             default=0,
         ),
-        float_bytes_per_element=structure.float_dtype.size,
+        float_bytes_per_element=2 if BLOCKS in config else structure.float_dtype.size,
         intermediate_size=_visited_width(text),
         attention_heads=_heads(text),
         every_stage=_bytes(shares.everywhere, more),
@@ -211,20 +211,23 @@ def _groups(model: nn.Module, shares: _Shares) -> list[tuple[int, Iterable[mx.ar
     return [*layers, *outside, (EVERY, rest)]
 
 
-def _conversions(model: nn.Module) -> dict[int, int]:
-    """How much larger GGUF's blocks become without the CPU kernels, by the id of their array."""
-    return {id(layer.weight): layer.additional_bytes for layer in model.modules() if isinstance(layer, BlockLayer)}
+def _conversions(model: nn.Module) -> dict[int, tuple[int, int]]:
+    """`converted_bytes` and `narrowed_bytes` (see `TensorBytes`) of a GGUF file's parameters, by the id of their array."""
+    floats = {id(array): (0, array.nbytes // 2) for array in parameters_of(model).values() if array.dtype == mx.float32}
+    layers = (layer for layer in model.modules() if isinstance(layer, BlockLayer))
+    return floats | {id(layer.weight): (layer.additional_bytes, layer.scale_bytes // 2) for layer in layers}
 
 
-def _bytes(arrays: Iterable[mx.array], conversions: Mapping[int, int]) -> TensorBytes:
-    packed = elements = float_bytes = converted = 0
+def _bytes(arrays: Iterable[mx.array], conversions: Mapping[int, tuple[int, int]]) -> TensorBytes:
+    packed = elements = float_bytes = converted = narrowed = 0
     for array in arrays:
-        converted += conversions.get(id(array), 0)
+        more, less = conversions.get(id(array), (0, 0))
+        converted, narrowed = converted + more, narrowed + less
         if mx.issubdtype(array.dtype, mx.floating):
             elements, float_bytes = elements + array.size, float_bytes + array.nbytes
         else:
             packed += array.nbytes
-    return TensorBytes(packed, elements, float_bytes, converted)
+    return TensorBytes(packed, elements, float_bytes, converted, narrowed)
 
 
 def _kind(model: nn.Module, arrays: Iterable[mx.array]) -> str:
@@ -268,7 +271,7 @@ def _layer_cards(
     structure: Structure,
     weights: Iterable[tuple[mx.array, ...]],
     text: Mapping[str, Any],
-    conversions: Mapping[int, int],
+    conversions: Mapping[int, tuple[int, int]],
 ) -> tuple[LayerCard, ...]:
     cache: list[Any] = make_prompt_cache(model)
     model(mx.zeros((1, _PROBE_TOKENS), mx.int32), cache=cache)
@@ -313,7 +316,7 @@ class _Work:
     expert: TensorBytes = field(default_factory=TensorBytes)
 
 
-def _work(layer: nn.Module, visited: int, conversions: Mapping[int, int]) -> _Work:
+def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, int]]) -> _Work:
     """The work of one layer. `visited` is the number of experts per token from the config; 0: not given."""
     elements = experts = chosen = 0
     of_experts: list[mx.array] = []

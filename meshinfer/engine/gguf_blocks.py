@@ -14,7 +14,8 @@ Most types have groups of 32 weights with a scale and a minimum, as MLX's affine
 MLX has no affine groups of 16 weights. A step of the new quantisation is a fifth to a quarter of one of the old. All other
 types keep the value of each weight.
 
-Scales are float32, which holds them without rounding. Everything here is lazy: MLX computes it when it reads a layer.
+Scales are float32, which holds them without rounding. A GPU rounds them to bfloat16 (`engine.loader`), because products take
+the type of their scales. Everything here is lazy: MLX computes it when it reads a layer.
 """
 
 from __future__ import annotations
@@ -47,8 +48,12 @@ def packing(kind: str) -> dict[str, Any]:
 
 def converted_bytes(kind: str, weights: int) -> int:
     """Memory of a matrix after the conversion."""
-    made = packing(kind)
-    return weights * made["bits"] // 8 + weights // GROUP * (8 if made["mode"] == "affine" else 1)
+    return weights * packing(kind)["bits"] // 8 + (scale_bytes(kind, weights) or weights // GROUP)
+
+
+def scale_bytes(kind: str, weights: int) -> int:
+    """Memory of its float32 scales and biases. MXFP4 has none: its scales are single bytes."""
+    return weights // GROUP * 8 if packing(kind)["mode"] == "affine" else 0
 
 
 def to_mlx(kind: str, blocks: mx.array, at_once: int = _AT_ONCE) -> dict[str, mx.array]:

@@ -14,6 +14,7 @@ from typing import Annotated
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import WireModelId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.speed import BLOCK_KINDS
 
 Count = Annotated[int, between(0, 2**53)]
 
@@ -29,11 +30,15 @@ class TensorBytes:
     """Size of the float elements in the file."""
     converted_bytes: Count = 0
     """How much larger the packed weights are in memory where no CPU kernels compute with the blocks of GGUF files."""
+    narrowed_bytes: Count = 0
+    """How much of all this a GPU saves, because it holds a GGUF file's float32 scales and tensors in 16 bits. 0 in cards that
+    an earlier release stored, which therefore reserve more than a GPU needs."""
 
     def resident(self, arithmetic: bool | Arithmetic) -> int:
         """Bytes in memory, on an engine with this arithmetic."""
         arithmetic = Arithmetic(arithmetic)
         packed = self.packed_bytes + (0 if arithmetic.has_kernels else self.converted_bytes)
+        packed -= self.narrowed_bytes if arithmetic is Arithmetic.AS_STORED else 0
         return packed + (4 * self.float_elements if arithmetic.converts_weights else self.float_bytes)
 
 
@@ -82,7 +87,7 @@ class ModelCard:
     activation_elements_per_token: Count
     """Elements sent from one stage to the next per token: hidden_size × number of tensors."""
     float_bytes_per_element: Annotated[int, between(1, 8)]
-    """Size of activations and cache elements on a node that keeps the file's float type."""
+    """Size of activations and cache elements on a GPU: the file's float type, or 16 bits for a GGUF file."""
     intermediate_size: Count = 0
     """Inner width of the widest MLP for one token (MoE: sum over the experts that a token uses). 0: not known."""
     attention_heads: Count = 0
@@ -122,7 +127,9 @@ class ModelCard:
 
     def element_bytes(self, arithmetic: bool | Arithmetic) -> int:
         """Size of one number in activations and caches."""
-        return 4 if arithmetic != Arithmetic.AS_STORED else self.float_bytes_per_element
+        if arithmetic != Arithmetic.AS_STORED:
+            return 4
+        return 2 if self.weight_kind in BLOCK_KINDS else self.float_bytes_per_element  # earlier releases stored 4
 
     def cache_bytes(
         self, start: int, end: int, context_tokens: int, sessions: int, arithmetic: bool | Arithmetic

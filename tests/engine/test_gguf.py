@@ -242,6 +242,28 @@ def test_a_seat_holds_the_bytes_that_the_card_promises(keeps_weights: bool, tmp_
         assert seat.weight_bytes == card.weight_bytes(start, end, arithmetic)
 
 
+@pytest.mark.parametrize("is_quantised", [True, False])
+def test_a_gpu_computes_in_16_bits_as_the_card_promises(is_quantised: bool, tmp_path: Path, target: Path) -> None:
+    mx.random.seed(0)
+    gguf = TinyGguf()
+    matrices = [name for name, shape in gguf.shapes.items() if len(shape) == 2 and is_quantised]
+    gguf.kinds = {name: blocks_of(8 if "ffn" in name else 2) for name in matrices}
+    gguf.write(tmp_path / "tiny.gguf")
+    convert_gguf(tmp_path / "tiny.gguf", target, keep_blocks=True)
+    card = describe_model(target, ModelId("tests/tiny"))
+    seats = [load_seat(target, start, start + 1, computes_float32=False) for start in range(LAYERS)]
+    for start, seat in enumerate(seats):
+        assert seat.weight_bytes == card.weight_bytes(start, start + 1, Arithmetic.AS_STORED)
+    tokens, cache = mx.array([[3, 4, 5]]), seats[0].stage.make_cache()
+    hidden = seats[0].stage(tokens, None, cache)
+    logits = seats[1].stage(tokens, hidden, seats[1].stage.make_cache())
+    assert {hidden[0].dtype, cache[0].keys.dtype, logits.dtype} == {mx.bfloat16}
+    assert card.element_bytes(Arithmetic.AS_STORED) == 2
+    whole = load_seat(target, 0, None, computes_float32=True).stage
+    exact = whole(tokens, None, whole.make_cache())
+    assert mx.abs(logits - exact).max().item() < 0.05 * mx.abs(exact).max().item()
+
+
 @pytest.mark.parametrize("kind", ["qwen2", "qwen3"])
 def test_a_qwen_model_keeps_the_order_of_its_rows(kind: str, tmp_path: Path, target: Path) -> None:
     gguf = TinyGguf()
