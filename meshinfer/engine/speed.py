@@ -7,7 +7,7 @@ in a seat: same modules, caches, float type and kernels. The results are the rat
 |---|---|
 | decode steps of very narrow layers, with few and with many layers | overhead per step `o`, overhead per layer `l` |
 | the same steps, not captured (`captured_steps`) | time per layer to build a graph |
-| a decode step over more weights than any cache holds | stream rate: bytes of a layer / (time of a layer − l) |
+| a decode step over more weights than any cache holds | stream rate: bytes of a layer / (time of a layer − l), without o |
 | the same step with a long context | cache rate: bytes of keys and values / additional time |
 | the same step for two sessions | row rate: bytes of a layer / additional time |
 | a short and a long prefill chunk | FLOP/s: additional work / additional time of the long one |
@@ -53,6 +53,8 @@ WORKING_SET_BYTES = 64 * 2**20
 """Weights that the decode run reads, always in the same order, so that a smaller processor cache never holds them when
 they are needed again. Laptops have 8 to 48 MB. Raising this makes each run longer (now 0.1 s, with 4-bit weights on one
 CPU core)."""
+GPU_WORKING_SET_BYTES = 256 * 2**20
+"""The same on a GPU, which has up to 96 MB of cache, and reads 64 MB in less than the fixed time of a step."""
 STREAM_SECONDS = 1.0
 """Duration of that run, if time allows. Four steady steps can be 30 % off on a shared or throttled processor."""
 MOST_LAYERS = 64
@@ -92,6 +94,9 @@ def measure_speeds(
     Raises:
         BadInput: unknown kind.
     """
+    if not platform.computes_float32:
+        for kind, shape in kinds:  # a GPU compiles kernels in its first runs, which could take all the time
+            _Probe(kind, shape, platform, now).measure(0.0)
     end = now() + seconds
     measured: list[MeasuredKind] = []
     for index, (kind, shape) in enumerate(kinds):
@@ -132,8 +137,8 @@ class _Probe:
         end = self._now() + seconds
         step_overhead, layer_overhead, graph = self._overheads(0.15 * seconds)
         sampling = self._sampling(0.03 * seconds)
-        flops, whole = self._prefill(0.4 * (end - self._now()), layer_overhead + graph)
-        decode, stream, cache, row = self._decode(end - self._now(), layer_overhead)
+        flops, whole = self._prefill(0.4 * (end - self._now()), step_overhead, layer_overhead + graph)
+        decode, stream, cache, row = self._decode(end - self._now(), step_overhead, layer_overhead)
         speed = NodeSpeed(
             stream_bytes_per_second=stream,
             flops_per_second=flops,
@@ -160,26 +165,30 @@ class _Probe:
             graph = max(0.0, self._steps(long, allowed_seconds / 3).median - many) / NARROW_LAYERS[1]
         return max(0.0, few - NARROW_LAYERS[0] * layer), layer, graph
 
-    def _decode(self, allowed_seconds: float, layer_overhead: float) -> tuple[Times, float, float, float]:
+    def _decode(
+        self, allowed_seconds: float, step_overhead: float, layer_overhead: float
+    ) -> tuple[Times, float, float, float]:
         """Returns the times of a step, and three rates in bytes per second: stream, cache and row."""
         end = self._now() + allowed_seconds
         one = _stage(self._packing, self._shape, 1, self._dtype, self._platform)
-        layers = min(MOST_LAYERS, -(-WORKING_SET_BYTES // one.layer_bytes))
+        working_set = WORKING_SET_BYTES if self._platform.computes_float32 else GPU_WORKING_SET_BYTES
+        layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
         stage = _stage(self._packing, self._shape, layers, self._dtype, self._platform)
         empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
         step = empty.median
         stage.reset(rows=2)
         second = self._steps(stage, 0.5 * (end - self._now())).median - step
-        stream = layers * stage.layer_bytes / max(step - layers * layer_overhead, _LEAST_SHARE_LEFT * step)
-        few = min(layers, -(-WORKING_SET_BYTES // stage.context_bytes))
+        in_layers = max(0.0, step - step_overhead)
+        stream = layers * stage.layer_bytes / max(in_layers - layers * layer_overhead, _LEAST_SHARE_LEFT * step)
+        few = min(layers, -(-working_set // stage.context_bytes))
         stage.keep_layers(few)
         stage.fill_context()
         full = self._steps(stage, end - self._now()).median
-        longer = full - step * few / layers
+        longer = full - step_overhead - in_layers * few / layers
         cache = few * stage.context_bytes / longer if longer > _NOISE_SHARE * full else 0.0
         return empty, stream, cache, layers * stage.layer_bytes / second if second > _NOISE_SHARE * step else 0.0
 
-    def _prefill(self, allowed_seconds: float, layer_overhead: float) -> tuple[float, float]:
+    def _prefill(self, allowed_seconds: float, step_overhead: float, layer_overhead: float) -> tuple[float, float]:
         """Returns FLOP/s, and the pass rate in bytes per second (0: too little to measure).
 
         On a slow machine the long chunk is shortened until it fits into the allowed time.
@@ -193,8 +202,9 @@ class _Probe:
         while tokens < CHUNK_TOKENS and seconds * 3 * LEAST_CHUNK_RUNS <= allowed_seconds:
             tokens, seconds = 2 * tokens, 2 * seconds
         short, long = SHORT_CHUNK_TOKENS, max(tokens, 2 * SHORT_CHUNK_TOKENS)
+        overhead = layer_overhead + step_overhead / CHUNK_LAYERS
         few, many = (
-            self._layer_seconds(stage, count, share * (allowed_seconds - (self._now() - begin)), layer_overhead)
+            self._layer_seconds(stage, count, share * (allowed_seconds - (self._now() - begin)), overhead)
             for count, share in ((short, 0.3), (long, 1.0))
         )
         # Through noise, the long chunk may seem to take hardly longer than the short one.
@@ -203,9 +213,9 @@ class _Probe:
         before = many - self._flops(long) / flops
         return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
 
-    def _layer_seconds(self, stage: _RandomStage, tokens: int, allowed_seconds: float, layer_overhead: float) -> float:
+    def _layer_seconds(self, stage: _RandomStage, tokens: int, allowed_seconds: float, overhead: float) -> float:
         layer = self._repeat(partial(stage.prefill, tokens), allowed_seconds).median / CHUNK_LAYERS
-        return max(layer - layer_overhead, _LEAST_SHARE_LEFT * layer)
+        return max(layer - overhead, _LEAST_SHARE_LEFT * layer)
 
     def _flops(self, tokens: int) -> float:
         """FLOPs of one layer for the first chunk of a prompt."""

@@ -44,24 +44,34 @@ def test_every_kind_gives_valid_rates(kind: str) -> None:
     assert measured.speed.flops_per_second > 0
 
 
-def test_rates_are_those_of_a_simulated_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_gpu", [False, True])
+def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The GPU makes each step wait for 0.3 ms, and compiles for longer than the probe may take."""
     stream, row, cache, flops, unpack = 8e9, 12e9, 5e9, 6e10, 2e9
-    clock = SimpleNamespace(seconds=0.0)
+    clock = SimpleNamespace(seconds=0.0, compiling=12.0 * is_gpu)
+    platform = Platform(False, "GPU", GIB, "") if is_gpu else prepare_process()
+
+    def wait() -> None:
+        clock.seconds += 0.0003 * is_gpu + clock.compiling
+        clock.compiling = 0.0
 
     def decode(stage: _RandomStage) -> None:
+        wait()
         own = stage.stage.own_caches(stage.cache)
         if stage.shape == SMALL:  # narrow layers take no time, so there are no overheads
             weights = stage.layer_bytes * (1 / stream + (stage.rows - 1) / row)
             clock.seconds += len(own) * (weights + (0 if own[0].empty() else stage.context_bytes / cache))
 
     def prefill(stage: _RandomStage, tokens: int) -> None:
+        wait()
         work = 2 * tokens * (SMALL.weights + SMALL.hidden * tokens)
         clock.seconds += CHUNK_LAYERS * (stage.layer_bytes / unpack + work / flops)
 
     monkeypatch.setattr(_RandomStage, "decode", decode)
     monkeypatch.setattr(_RandomStage, "prefill", prefill)
     monkeypatch.setattr(Platform, "timer", lambda _: clock.seconds)
-    (measured,) = measure_speeds([("q4g32", SMALL)], prepare_process(), seconds=5.0, now=lambda: clock.seconds)
+    (measured,) = measure_speeds([("q4g32", SMALL)], platform, seconds=5.0, now=lambda: clock.seconds)
+    assert measured.samples > 1
     speed = measured.speed
     assert speed.stream_bytes_per_second == pytest.approx(stream)
     assert speed.row_bytes_per_second == pytest.approx(row)

@@ -15,10 +15,11 @@ import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
-from meshinfer.base.nvidia import DEVICE_VARIABLE
+from meshinfer.base.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import run_engine
 from meshinfer.serving.machine.battery import battery
+from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 MEASURING_SECONDS = 5.0
@@ -84,19 +85,21 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     """Run a probe in a process of its own; the process is killed on cancellation.
 
     Raises:
-        DeadlineExceeded: no answer within `ANSWER_SECONDS`.
+        DeadlineExceeded: no answer within `ANSWER_SECONDS`, and on CUDA the time to compile kernels.
         MeshinferError: the probe failed; the text has its error.
     """
     arguments = ["speed", "--seconds", str(MEASURING_SECONDS)]
     arguments += ["--kinds", ",".join(kind for kind, _ in question.kinds)]
     arguments += ["--shapes", ",".join(str(shape) for _, shape in question.kinds)]
     arguments += ["--memory-bytes", str(question.memory_bytes)]
+    is_cuda = os.environ.get(DEVICE_VARIABLE, "") not in {"", CPU}
+    seconds = ANSWER_SECONDS + (CUDA_COMPILE_SECONDS * len(question.kinds) if is_cuda else 0.0)
     try:
-        done = await run_engine(arguments, ANSWER_SECONDS)
+        done = await run_engine(arguments, seconds)
     except OSError as error:
         raise MeshinferError(f"a speed probe cannot be started: {error}") from error
     if done is None:
-        raise DeadlineExceeded(f"a speed probe gave no answer within {ANSWER_SECONDS:.0f} s")
+        raise DeadlineExceeded(f"a speed probe gave no answer within {seconds:.0f} s")
     return _answer(done)
 
 
