@@ -28,6 +28,9 @@ class Machine:
         command = self.checkout / ".venv" / "bin" / "meshinfer"
         command.write_text("#!/bin/sh\necho meshinfer runs\n")
         command.chmod(0o755)
+        self.python = command.with_name("python")
+        self.python.write_text("#!/bin/sh\n")
+        self.python.chmod(0o755)
 
     def run(self, *command: str | Path, path: str = SYSTEM) -> subprocess.CompletedProcess[str]:
         variables = {"HOME": str(self.home), "PATH": path, "SHELL": "/bin/bash"}
@@ -63,3 +66,10 @@ def test_another_program_of_that_name_stays(machine: Machine) -> None:
     other.write_text("mine")
     assert machine.run(machine.checkout / "scripts" / "install").returncode == 1
     assert other.read_text() == "mine"
+
+
+def test_a_gpu_is_prepared_and_a_failure_there_leaves_the_cpu(machine: Machine) -> None:
+    machine.python.write_text('#!/bin/sh\necho "$*" >&2\nexit 1\n')
+    installed = machine.run(machine.checkout / "scripts" / "install")
+    assert installed.returncode == 0
+    assert "-m meshinfer.engine.cuda\nGoing on with the CPU." in installed.stderr

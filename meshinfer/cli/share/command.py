@@ -16,6 +16,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.membership import warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.transport.mesh_key import load_or_make
@@ -68,6 +69,7 @@ def share(
                 format_address(each, server.server_port) + path
                 for each in dialable_hosts((host,), include_loopback=False)
             ]
+            warn_of_wsl_nat()
             _show(addresses)
             with suppress(KeyboardInterrupt):
                 server.serve_forever()
