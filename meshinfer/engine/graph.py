@@ -20,6 +20,8 @@ _Item = TypeVar("_Item")
 _NAMES_PER_EXPORT = 1024
 """MLX accepts no more keyword arguments. A model of 70 billion 4-bit weights has 1,843 parameters."""
 _EDGE = re.compile(r'^"?(\w+)"? -> "?(\w+)"?$', re.MULTILINE)
+_OPERATION = re.compile(r"^\{ (\d+) \[label.*\n((?:(?!\{ \d+ \[label).*\n)*)", re.MULTILINE)
+"""The line that declares an operation, and those up to the next one, among which are its edges."""
 
 
 class LazyGraph(Generic[Name]):
@@ -61,8 +63,13 @@ def _inputs(arrays: Mapping[str, mx.array]) -> dict[str, list[str]]:
     text = io.StringIO()
     mx.export_to_dot(text, *arrays.values(), **arrays)
     inputs: dict[str, list[str]] = {}
-    for source, target in _EDGE.findall(text.getvalue()):
-        inputs.setdefault(target, []).append(source)
+    # Operations are named by their primitive, which all calls of a compiled function share. So each gets its own number.
+    for number, (primitive, edges) in enumerate(_OPERATION.findall(text.getvalue())):
+        for source, target in _EDGE.findall(edges):
+            if target == primitive:
+                inputs.setdefault(str(number), []).append(source)
+            else:
+                inputs[target] = [str(number)]
     return inputs
 
 
