@@ -55,7 +55,7 @@ def _to_int8(array: mx.array) -> tuple[mx.array, mx.array]:
     scales = (largest / _LARGEST).astype(mx.bfloat16)
     # The rounded scale is at most 1/256 smaller, so the largest number is below 127.5 and is rounded to 127.
     numbers = mx.round(grouped / mx.where(scales == 0, 1, scales.astype(mx.float32))).astype(mx.int8)
-    return numbers.reshape(*others, blocks * BLOCK)[..., :width], scales.squeeze(-1)
+    return mx.contiguous(numbers.reshape(*others, blocks * BLOCK)[..., :width]), scales.squeeze(-1)
 
 
 def _from_int8(numbers: mx.array, scales: mx.array | None) -> mx.array:

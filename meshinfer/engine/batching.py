@@ -98,6 +98,8 @@ class _MicroBatch:
     rows: list[_Row]
     ran_at: int = 0
     """Number of its latest forward pass."""
+    is_ahead: bool = False
+    """Its next forward pass was submitted to the GPU already, without guesses."""
 
     @property
     def is_ready(self) -> bool:
@@ -264,6 +266,16 @@ class MicroBatches:
         ready = sorted((each for each in self._micro_batches if each.is_ready), key=lambda each: each.ran_at)
         return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._read_at]
 
+    def ahead(self) -> list[tuple[int, ...]]:
+        """The sessions of each `ready` micro-batch whose next forward pass was submitted already."""
+        return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
+
+    def run_ahead(self, cache: int, submit: Callable[[], bool]) -> None:
+        """Call `submit` for the next forward pass on `cache`, unless a prompt or guesses are likely to change it."""
+        batch = next(each for each in self._micro_batches if each.cache == cache)
+        lookup = batch.rows[0].lookup if len(batch.rows) == 1 else None
+        batch.is_ahead = not self._prompts and not (lookup and lookup.guess()) and submit()
+
     def in_flight(self) -> list[tuple[int, ...]]:
         """The sessions of each micro-batch that waits for its tokens."""
         return [each.sessions for each in self._micro_batches if not each.is_ready]
@@ -286,7 +298,8 @@ class MicroBatches:
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at = self._next_pass()
         guess: Sequence[int] = ()
-        if len(chosen.rows) == 1 and (lookup := chosen.rows[0].lookup):
+        was_ahead, chosen.is_ahead = chosen.is_ahead, False
+        if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup):
             guess = lookup.guess()  # with more rows, a step takes longer with each further token
             if not guess and self._draft and self.count == 1:
                 guess = self._draft(chosen.rows[0].session, lookup.tokens)

@@ -47,8 +47,8 @@ def spec_of(array: mx.array) -> ArraySpec:
 
 def to_bytes(array: mx.array) -> memoryview:
     """Evaluate the array and return its bytes, row-major. They may be the array's own memory: do not write to them."""
-    dtype, carrier, _ = _format(dtype_name(array.dtype))
-    if dtype == carrier and array.size:
+    _, carrier, _ = _format(dtype_name(array.dtype))
+    if array.size:  # no further operation, for which a GPU would be waited for again
         view = memoryview(array)  # pyright: ignore[reportArgumentType] - arrays have the buffer protocol
         if view.c_contiguous:
             return view.cast("B")

@@ -14,6 +14,7 @@ cache can be added again under a new number and join a batch.
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
@@ -23,9 +24,26 @@ import mlx.core as mx
 from mlx_lm.models import cache as caches
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.platform import uses_gpu_path
 from meshinfer.engine.stage import Cache, Stage, state_of
 from meshinfer.engine.structure import KNOWN_CACHES, arrays_in
 from meshinfer.wire.steps import CacheOperation
+
+
+@dataclass(slots=True)
+class StepAhead:
+    """A decode step that has changed a batch's caches before the first stage issued it (`engine.gpu_steps`).
+
+    It can be taken back without a copy of keys and values. It has written them either beyond the cache's length, or over the
+    oldest token of a sliding window, which no later step attends to. Everything else is restored from `before`.
+    """
+
+    before: list[Any]
+    """From `Entry.checkpoint`."""
+    tokens: mx.array
+    logits: mx.array
+    rows: list[int]
+    """For each row that is still in the batch, its index in `tokens` and `logits`."""
 
 
 @dataclass(slots=True)
@@ -46,6 +64,7 @@ class Entry:
     """The session of each row; 0 until the first step."""
     length: int = 0
     """Number of tokens, if it is a cache of one sequence."""
+    ahead: StepAhead | None = None
 
     def full(self) -> Cache:
         return [self.distinct[place] for place in self.pattern]
@@ -63,11 +82,41 @@ class Entry:
         """A copy of the cache of one sequence, for another session. The arrays are shared until one of them changes."""
         return Entry([_copied(own) for own in self.distinct], self.pattern, length=self.length)
 
+    @property
+    def can_run_ahead(self) -> bool:
+        """Whether the next decode step could be taken back: all caches are of known kinds, and it resizes none."""
+        return not self.prepared and all(_has_room(part) for own in self.distinct for part in parts_of(own))
+
+    @property
+    def state_bytes(self) -> int:
+        """Size of the recurrent states, which a checkpoint keeps in memory."""
+        return sum(part.nbytes for own in self.distinct for part in parts_of(own) if type(part) is caches.ArraysCache)
+
+    def checkpoint(self) -> list[Any]:
+        """The caches without keys and values: while another object has those, MLX copies them instead of writing into them."""
+        return [_with_keys_of(None, own) for own in self.distinct]
+
+    def rewind(self) -> None:
+        """Take back the step that is ahead, if there is one."""
+        if self.ahead:
+            self.distinct, self.ahead = list(map(_with_keys_of, self.distinct, self.ahead.before)), None
+
+    def take_ahead(self, tokens: mx.array) -> mx.array | None:
+        """The logits of the step that is ahead, if its input was `tokens` [rows, length]. Else it is taken back."""
+        if (ahead := self.ahead) is None:
+            return None
+        given: Any = ahead.tokens.tolist()
+        if tokens.tolist() != [[given[row]] for row in ahead.rows]:
+            self.rewind()
+            return None
+        self.ahead = None
+        return ahead.logits if ahead.rows == list(range(len(given))) else ahead.logits[mx.array(ahead.rows)]
+
     def shorten(self, length: int) -> None:
         """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it."""
         for own in self.distinct:
             own.trim(self.length - length)
-            for part in _parts(own):
+            for part in parts_of(own):
                 part.keys = mx.contiguous(part.keys[..., :length, :])
                 part.values = mx.contiguous(part.values[..., :length, :])
                 mx.eval(part.keys, part.values)  # layer by layer, so that at most one is in memory twice
@@ -85,6 +134,8 @@ class CacheTable:
         # splits.
         self._max_entries = 4 * max_rows + 8
         self._entries: dict[int, Entry] = {}
+        self._defers_trims = uses_gpu_path()
+        """Wrong draft tokens are dropped with the next step, instead of waiting for the device once for each layer."""
 
     @property
     def count(self) -> int:
@@ -104,6 +155,11 @@ class CacheTable:
             for cache in self._stage.own_caches(entry.full())
             if not cache.empty()
         )
+
+    @property
+    def state_bytes(self) -> int:
+        """Size of all recurrent states."""
+        return sum(entry.state_bytes for entry in self._entries.values())
 
     def caches_by_session(self) -> dict[int, int]:
         """The number of each session's cache."""
@@ -128,6 +184,17 @@ class CacheTable:
         if any(length > prepared for prepared in entry.prepared):
             raise ProtocolError(f"{length} tokens on cache {number}", expected=f"those prepared: {entry.prepared}")
         return entry.full()
+
+    def batch(self, number: int) -> Entry:
+        """The batch with this number.
+
+        Raises:
+            ProtocolError: there is none.
+        """
+        entry = self._entry(number)
+        if not entry.batched:
+            raise ProtocolError(f"cache {number} is of one sequence", expected="a batch")
+        return entry
 
     def ran(self, number: int, sessions: Sequence[int], length: int) -> None:
         """Record that a step of `length` tokens ran on a batch."""
@@ -188,6 +255,7 @@ class CacheTable:
         entries, self._entries = list(self._entries.values()), {}
         found: dict[int, Entry] = {}
         for entry in entries:
+            entry.rewind()
             _take_sessions(entry, positions, found)
         return found
 
@@ -212,8 +280,12 @@ class CacheTable:
         touched: set[int] = set()
         kept: dict[int, Entry] = {}
         for operation in operations:
+            if operation.kind != "filter":  # the rows that stay keep their step
+                for number in self._entries.keys() & {operation.cache, *operation.sources}:
+                    self._entries[number].rewind()
             self._apply(operation, lengths, {session: lengths[session] for session in ended}, kept)
-            touched.add(operation.cache)
+            if not (operation.kind == "trim" and self._defers_trims):
+                touched.add(operation.cache)
             if operation.kind in ("cut", "trim"):
                 for session, count in zip(self._entries[operation.cache].sessions, operation.rows, strict=True):
                     if session in lengths:
@@ -251,7 +323,7 @@ class CacheTable:
             case "copy":
                 self._add(number, copy.deepcopy(self._source(operation)))
             case "extend":
-                entry, source = self._batch(number), self._source(operation)
+                entry, source = self.batch(number), self._source(operation)
                 if source is entry or not source.batched or entry.prepared or source.prepared:
                     raise ProtocolError(f"cache {number} cannot be extended by {operation.sources}")
                 self._check_rows(entry.rows + source.rows)
@@ -260,16 +332,20 @@ class CacheTable:
                 entry.rows += source.rows
                 entry.sessions += source.sessions
             case "filter":
-                entry = self._batch(number)
+                entry = self.batch(number)
                 if not operation.rows or len(operation.rows) > entry.rows or max(operation.rows) >= entry.rows:
                     raise ProtocolError(f"cache {number} keeps {operation.rows}", expected=f"of its {entry.rows} rows")
                 if self._merges and not _take_sessions(entry, ended, kept, operation.rows):
                     for own in entry.distinct:
                         _filter(own, operation.rows)
+                if entry.ahead:
+                    entry.ahead.rows = [entry.ahead.rows[row] for row in operation.rows]
+                    for own in entry.ahead.before if self._merges else ():
+                        own.filter(list(operation.rows))
                 entry.rows = len(operation.rows)
                 entry.sessions = [entry.sessions[row] for row in operation.rows]
             case "prepare":
-                entry = self._batch(number)
+                entry = self.batch(number)
                 lengths, padding = list(operation.rows), list(operation.padding)
                 if not len(lengths) == len(padding) == entry.rows:
                     raise ProtocolError(f"cache {number} prepares {len(lengths)} rows", expected=f"{entry.rows}")
@@ -278,7 +354,7 @@ class CacheTable:
                 entry.prepared = [length + more for length, more in zip(lengths, padding, strict=True)]
                 entry.prepared_run = 0
             case "finalize":
-                entry = self._batch(number)
+                entry = self.batch(number)
                 if not entry.prepared:
                     raise ProtocolError(f"cache {number} is finalized", expected="to be prepared before")
                 for own in entry.distinct:
@@ -289,7 +365,7 @@ class CacheTable:
                     raise ProtocolError(f"cache {number} is cut to {operation.rows}", expected="one length")
                 self.cut(number, operation.rows[0])
             case "trim":
-                self._trim(self._batch(number), operation.rows, held)
+                self._trim(self.batch(number), operation.rows, held)
             case "free":
                 _take_sessions(self._entry(number), ended, kept)
                 del self._entries[number]
@@ -325,12 +401,6 @@ class CacheTable:
         if number not in self._entries:
             raise ProtocolError(f"cache {number} does not exist", expected="an existing cache")
         return self._entries[number]
-
-    def _batch(self, number: int) -> Entry:
-        entry = self._entry(number)
-        if not entry.batched:
-            raise ProtocolError(f"cache {number} is of one sequence", expected="a batch")
-        return entry
 
     def _source(self, operation: CacheOperation) -> Entry:
         if len(operation.sources) != 1:
@@ -370,18 +440,40 @@ _TRIMMABLE = (caches.KVCache, caches.BatchKVCache)
 """Those that can drop the last tokens at any length."""
 
 
-def _parts(cache: Any) -> Sequence[Any]:
+def parts_of(cache: Any) -> Sequence[Any]:
+    """The caches in a `CacheList`, or the cache itself."""
     return cache.caches if isinstance(cache, caches.CacheList) else (cache,)
 
 
 def _is_plain(cache: Any) -> bool:
-    return all(type(part) in _PLAIN for part in _parts(cache))
+    return all(type(part) in _PLAIN for part in parts_of(cache))
+
+
+def _has_room(part: Any) -> bool:
+    """Whether one more token leaves the shapes of a cache as they are. False for unknown kinds."""
+    if type(part) not in _PLAIN:
+        return type(part) is caches.ArraysCache
+    if part.empty():  # its layer reads the keys of another
+        return True
+    capacity, window = part.keys.shape[2], getattr(part, "max_size", math.inf)
+    return capacity == window or part.size() < capacity < window
+
+
+def _with_keys_of(other: Any, cache: Any) -> Any:
+    """A copy of `cache` with the keys and values of `other`; None: without any."""
+    if isinstance(cache, caches.CacheList):
+        others = [None] * len(cache.caches) if other is None else other.caches
+        return caches.CacheList(*map(_with_keys_of, others, cache.caches))
+    copied = object.__new__(type(cache))
+    for name, content in vars(cache).items():
+        setattr(copied, name, getattr(other, name, None) if name in ("keys", "values") else _copied(content))
+    return copied
 
 
 def _filter(cache: Any, rows: Sequence[int]) -> None:
     """Keep only `rows`. mlx-lm drops their common padding with a view, which would keep its memory."""
     cache.filter(list(rows))
-    for part in _parts(cache):
+    for part in parts_of(cache):
         if type(part) is caches.BatchKVCache and not part.empty():
             batch: Any = part
             batch.keys, batch.values = mx.contiguous(batch.keys), mx.contiguous(batch.values)
@@ -392,7 +484,7 @@ def _can_extract_rows(cache: Any) -> bool:
     return all(
         (type(part) in _PLAIN and not part.empty())
         or (type(part) is caches.ArraysCache and all(array is not None for array in part.cache))
-        for part in _parts(cache)
+        for part in parts_of(cache)
     )
 
 
@@ -424,13 +516,13 @@ def _take_sessions(
         plain = all(_is_plain(own) for own in entry.distinct)
         if entry.prepared and (left or set(entry.prepared) != {entry.prepared_run} or not plain):
             return False  # the announced tokens have run in part, and only mlx-lm knows where each row's padding is
-        if all(hasattr(part, "extract") for own in entry.distinct for part in _parts(own)):
+        if all(hasattr(part, "extract") for own in entry.distinct for part in parts_of(own)):
             singles = _extract_rows(entry, rows, left)
         else:  # a batch of one that was never merged
             singles = [replace(entry, batched=False)]
         for single in singles:
             position = positions[single.sessions[0]]
-            parts = [part for cache in single.distinct for part in _parts(cache)]
+            parts = [part for cache in single.distinct for part in parts_of(cache)]
             single.length = position if all(getattr(part, "offset", position) == position for part in parts) else -1
     found.update({one.sessions[0]: one for one in singles if one.length == positions[one.sessions[0]]})
     return True
@@ -442,7 +534,9 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
     for place, own in enumerate(entry.distinct):
         if entry.prepared:
             own.finalize()
-        taken = [own.extract(row) for row in rows]
+        source = _with_keys_of(own, entry.ahead.before[place]) if entry.ahead else own
+        taken = [source.extract(row) for row in rows]
+        del source
         mx.eval([array for single in taken for array in arrays_in(state_of(single))])
         # Layer by layer, so that at most one layer is in memory twice.
         if left:

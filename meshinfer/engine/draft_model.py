@@ -10,13 +10,17 @@ token where their probabilities are similar.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from itertools import takewhile
 from typing import Any
 
 import mlx.core as mx
 from mlx_lm.models.cache import KVCache
 
+from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.loader import LoadedSeat
-from meshinfer.engine.sampling import SampleInput, sample_tokens
+from meshinfer.engine.platform import uses_gpu_path
+from meshinfer.engine.sampling import SampleInput, SubmittedSamples, needs_history, sample_tokens
 from meshinfer.engine.session_caches import shared_length
 
 
@@ -31,6 +35,7 @@ class DraftModel:
 
     def __init__(self, seat: LoadedSeat, context_tokens: int, vocab_size: int) -> None:
         self._stage = seat.stage
+        self._is_on_gpu = uses_gpu_path()
         self._own_vocab_size = seat.vocab_size
         self._vocab_size = min(seat.vocab_size, vocab_size)
         self._context_tokens = self._longest_tokens = context_tokens
@@ -81,6 +86,8 @@ class DraftModel:
             MeshinferError: the model's logits are not numbers, or `sampling` has a bias for tokens that it does not know.
         """
         known, new = list(tokens), tokens[len(self._read) :]
+        if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
+            return self._guess_at_once(known, most, first, stops)
         while len(known) < len(tokens) + most:
             logits = self._run(new, gives_logits=True)
             (sample,) = sample_tokens(logits, [sampling(known)], self._vocab_size)
@@ -90,9 +97,28 @@ class DraftModel:
             known += new
         return known[len(tokens) :]
 
+    def _guess_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[int]:
+        """As `guess`, with one wait for the GPU: each step takes the token of the one before from the device."""
+        ids = mx.array(known[len(self._read) :], mx.int32)
+        steps: list[SubmittedSamples] = []
+        try:
+            for index in range(first.index, first.index + most):
+                outputs: Any = self._stage(ids[None], (), self._caches)
+                steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
+                ids = steps[-1].tokens
+            guesses = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
+        except MeshinferError:
+            self.forget()
+            raise
+        self._read = known + guesses[:-1]
+        guesses = list(takewhile(lambda token: token not in stops, guesses))
+        self.unread(known + guesses)
+        return guesses
+
     def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
         outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)
         last = outputs[:, -1, :] if gives_logits else ()  # what is not evaluated is not computed
-        mx.eval(last, self._stage.state_arrays(self._caches))
+        evaluate = mx.async_eval if self._is_on_gpu and gives_logits else mx.eval  # sampling waits for the logits
+        evaluate(last, self._stage.state_arrays(self._caches))
         self._read += tokens
         return last

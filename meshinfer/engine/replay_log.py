@@ -7,9 +7,9 @@ queries.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import mlx.core as mx
+import numpy as np
 
 from meshinfer.engine.buffers import byte_count, from_bytes, spec_of, to_bytes
 from meshinfer.engine.structure import ArraySpec, CarriedArray
@@ -81,12 +81,15 @@ class StepOutputs:
 
     def __init__(self, arrays: Sequence[CarriedArray], outputs: Sequence[mx.array], length: int) -> None:
         self.length = length
-        ordered: list[Any] = [
-            output if (order := _order(carried)) == sorted(order) else mx.transpose(output, order)
-            for carried, output in zip(arrays, outputs, strict=True)
-        ]
-        self.token_specs = [ArraySpec(spec_of(array).dtype, tuple(array.shape[2:])) for array in ordered]
-        self.data = [to_bytes(array) for array in ordered]
+        self.token_specs: list[ArraySpec] = []
+        self.data: list[memoryview] = []
+        for carried, output in zip(arrays, outputs, strict=True):
+            order, spec, data = _order(carried), spec_of(output), to_bytes(output)
+            if order != sorted(order):  # in NumPy: a GPU would be waited for again
+                numbers = np.frombuffer(data, f"u{output.itemsize}").reshape(spec.shape)
+                data = memoryview(numbers.transpose(order).tobytes())
+            self.token_specs.append(ArraySpec(spec.dtype, tuple(spec.shape[axis] for axis in order[2:])))
+            self.data.append(data)
 
 
 def _order(carried: CarriedArray) -> list[int]:

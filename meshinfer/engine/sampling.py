@@ -12,6 +12,9 @@ and penalties and before the temperature.
 If the answer has to match a grammar, only the allowed tokens take part in the choice;
 log-probabilities stay those of all tokens.
 
+The CPU path filters and chooses in NumPy, which is faster there. The GPU path does the same in the graph
+(`SubmittedSamples`, `engine.graph_sampling`), so that only the tokens leave the device.
+
 MLX checks no index: a token id outside the vocabulary reads or writes memory out of bounds and kills the process. So
 all ids are checked, both those that are used as indices and those that are returned.
 """
@@ -19,7 +22,7 @@ all ids are checked, both those that are used as indices and those that are retu
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -29,7 +32,9 @@ import numpy as np
 from mlx_lm.sample_utils import make_logits_processors
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.sampling_filters import Row, latest, token_flags, weigh, with_dry_penalty
+from meshinfer.engine.graph_sampling import random_choice, weights_of
+from meshinfer.engine.platform import uses_gpu_path
+from meshinfer.engine.sampling_filters import Row, applies_xtc, latest, token_flags, weigh, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
 _TOP_P_GREEDY = 1e-6
@@ -109,37 +114,35 @@ def needs_history(sampling: Sampling) -> bool:
     return bool(processors.on_all or processors.on_answer or sampling.dry_multiplier)
 
 
-def sample_tokens(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
+def sample_tokens(
+    logits: mx.array,
+    inputs: Sequence[SampleInput],
+    vocab_size: int | None = None,
+    meanwhile: Callable[[mx.array], None] | None = None,
+) -> list[Sample]:
     """Sample one token for each row of `logits` [rows, vocabulary].
 
     Args:
         logits: any float type. Columns from `vocab_size` on (padding of an LM head) are never sampled.
         inputs: one for each row.
         vocab_size: number of ids in the embedding; None: all columns.
+        meanwhile: on the GPU path, it is called with `SubmittedSamples.tokens` before they are waited for.
 
     Raises:
         BadInput: the number of rows does not match, or a bias or `seen` contains an id outside the vocabulary.
         MeshinferError: the logits contain NaN or infinity.
     """
-    if logits.ndim != 2 or logits.shape[0] != len(inputs) or not inputs:
-        raise BadInput(f"logits of shape {logits.shape}", expected=f"[{len(inputs)}, vocabulary], at least one row")
-    size = min(vocab_size or logits.shape[1], logits.shape[1])
-    for each in inputs:
-        check_ids((token for token, _ in each.sampling.logit_bias), size, "logit_bias")
-        if needs_history(each.sampling):
-            check_ids(each.seen, size, "the tokens so far")
-    if all(each.is_plain for each in inputs) and _is_in_memory(logits):
+    if uses_gpu_path():
+        submitted = SubmittedSamples(logits, inputs, vocab_size)
+        if meanwhile is not None:
+            meanwhile(submitted.tokens)
+        return submitted.read()
+    size = _checked_size(logits, inputs, vocab_size)
+    if all(each.is_plain for each in inputs) and logits.dtype == mx.float32:
         rows = np.asarray(logits)[:, :size]  # NumPy takes 20 µs for 50,000 logits, and MLX 300 µs
         likeliest = rows.argmax(axis=-1)  # of a NaN, if there is one
         samples = [Sample(int(token)) for token in likeliest]
         broken = [index for index, token in enumerate(likeliest) if not np.isfinite(rows[index, token])]
-    elif all(each.is_plain for each in inputs):
-        logits = logits[:, :size]
-        tokens, highest = mx.argmax(logits, axis=-1), mx.max(logits, axis=-1)
-        finite = mx.isfinite(highest) & ~mx.any(mx.isnan(logits), axis=-1)
-        mx.eval(tokens, finite)
-        samples = [Sample(token) for token in _integers(tokens)]
-        broken = [index for index, good in enumerate(_integers(finite)) if not good]
     else:
         logits = logits[:, :size]
         changed = [_changed(each, logits[index]) for index, each in enumerate(inputs)]
@@ -150,17 +153,28 @@ def sample_tokens(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: i
         broken = [index for index, row in enumerate(rows) if not np.isfinite(row.max())]
         samples = [] if broken else list(map(_sample, inputs, rows, noises))
     if broken or any(not 0 <= result.token_id < size for result in samples):
-        raise MeshinferError(
-            f"the logits of rows {broken} are not numbers",
-            expected="finite ones",
-            do="report the model: its weights or its float type overflow",
-        )
+        raise _not_numbers(broken)
     return samples
 
 
-def _is_in_memory(logits: mx.array) -> bool:
-    """Whether NumPy can read the logits as they are."""
-    return logits.dtype == mx.float32 and mx.default_device().type == mx.DeviceType.cpu
+def _checked_size(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: int | None) -> int:
+    """The number of columns that can be sampled. Raises as `sample_tokens` does."""
+    if logits.ndim != 2 or logits.shape[0] != len(inputs) or not inputs:
+        raise BadInput(f"logits of shape {logits.shape}", expected=f"[{len(inputs)}, vocabulary], at least one row")
+    size = min(vocab_size or logits.shape[1], logits.shape[1])
+    for each in inputs:
+        check_ids((token for token, _ in each.sampling.logit_bias), size, "logit_bias")
+        if needs_history(each.sampling):
+            check_ids(each.seen, size, "the tokens so far")
+    return size
+
+
+def _not_numbers(rows: Sequence[int]) -> MeshinferError:
+    return MeshinferError(
+        f"the logits of rows {rows} are not numbers",
+        expected="finite ones",
+        do="report the model: its weights or its float type overflow",
+    )
 
 
 def random_key(seed: int, index: int) -> mx.array:
@@ -274,6 +288,116 @@ def _with_logprobs(given: SampleInput, token: int, row: Row) -> Sample:
     return Sample(token, logprob(token), tuple(top))
 
 
-def _integers(array: mx.array) -> list[int]:
-    values: Any = array.tolist()
-    return values
+# --- in the graph ---------------------------------------------------------------------------------
+
+
+class SubmittedSamples:
+    """Tokens that the device is sampling. Arguments and errors are those of `sample_tokens`."""
+
+    def __init__(self, logits: mx.array, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> None:
+        size = _checked_size(logits, inputs, vocab_size)
+        rows = logits[:, :size].astype(mx.float32)
+        rows = _with_rows(rows, {i: _changed(each, rows[i]) for i, each in enumerate(inputs) if _has_processors(each)})
+        finite = mx.isfinite(rows.max(axis=-1)) & ~mx.isnan(rows).any(axis=-1)
+        rows = _with_rows(
+            rows,
+            {i: rows[i] + _dry_penalties(each, size) for i, each in enumerate(inputs) if each.sampling.dry_multiplier},
+        )
+        restricted = {i: _lazy_candidates(each, rows[i]) for i, each in enumerate(inputs) if _is_restricted(each)}
+        self.tokens = mx.minimum(_lazy_picks(inputs, _with_rows(rows, restricted)), size - 1).astype(mx.int32)
+        """[rows]. In the vocabulary even if the logits are not numbers, so that a step can take them unchecked."""
+        self._results = mx.where(finite, self.tokens, -1)
+        self._logprobs = {
+            i: _lazy_logprobs(each, self.tokens[i : i + 1], rows[i])
+            for i, each in enumerate(inputs)
+            if each.wants_logprobs
+        }
+        mx.async_eval(self.tokens, self._results, self._logprobs)
+
+    def read(self) -> list[Sample]:
+        """Wait for the samples."""
+        mx.eval(self._results, self._logprobs)
+        tokens: Any = self._results.tolist()
+        if broken := [index for index, token in enumerate(tokens) if token < 0]:
+            raise _not_numbers(broken)
+        samples = [Sample(token) for token in tokens]
+        for index, arrays in self._logprobs.items():
+            ids, values = (np.asarray(array).tolist() for array in arrays)
+            (token, logprob), *top = zip(ids, (max(value, LOWEST_LOGPROB) for value in values), strict=True)
+            samples[index] = Sample(token, logprob, tuple(sorted(top, key=lambda entry: (-entry[1], entry[0]))))
+        return samples
+
+
+def _with_rows(rows: mx.array, others: Mapping[int, mx.array]) -> mx.array:
+    return mx.stack([others[i] if i in others else rows[i] for i in range(len(rows))]) if others else rows
+
+
+def _has_processors(given: SampleInput) -> bool:
+    return not _processors_of(given.sampling).are_none
+
+
+def _is_restricted(given: SampleInput) -> bool:
+    return given.allowed is not None or given.index < given.sampling.min_tokens
+
+
+def _dry_penalties(given: SampleInput, size: int) -> mx.array:
+    """What DRY adds to each logit. It depends only on the tokens so far, so NumPy finds it while the layers compute."""
+    return mx.array(with_dry_penalty(given.sampling, given.seen, np.zeros(size, np.float32)))
+
+
+def _lazy_candidates(given: SampleInput, row: mx.array) -> mx.array:
+    """As `_candidates`."""
+    if given.allowed is not None:
+        row = mx.where(mx.array(token_flags(given.allowed, len(row))), row, -mx.inf)
+    if given.index < given.sampling.min_tokens:
+        is_stop: Any = np.zeros(len(row), np.bool_)
+        is_stop[[token for token in given.stop_token_ids if token < len(row)]] = True
+        going_on = mx.where(mx.array(is_stop), -mx.inf, row)
+        row = mx.where(mx.isfinite(going_on.max()), going_on, row)
+    return row
+
+
+def _lazy_picks(inputs: Sequence[SampleInput], rows: mx.array) -> mx.array:
+    """As `_pick`, for all rows. Those with the same filters share their operations."""
+    groups: dict[tuple[Sampling | None, bool], list[int]] = {}
+    for index, each in enumerate(inputs):
+        groups.setdefault((_filters_of(each), each.is_greedy), []).append(index)
+    picks: list[mx.array] = []
+    for (filters, is_greedy), members in groups.items():
+        own = rows if len(groups) == 1 else rows[mx.array(members)]
+        weights = own if filters is None else weights_of(filters, own)
+        if is_greedy:
+            picks.append(mx.argmax(weights, axis=-1))
+        else:
+            noise = mx.stack([_noise(inputs[index], rows.shape[1]) for index in members])
+            picks.append(random_choice(weights, noise, _BLOCK))
+    if len(picks) == 1:
+        return picks[0]
+    places = np.argsort([index for members in groups.values() for index in members])
+    return mx.concatenate(picks)[mx.array(places.astype(np.int32))]
+
+
+def _filters_of(given: SampleInput) -> Sampling | None:
+    """The settings that `weights_of` reads, as they apply to this token. None: they cannot change it."""
+    if given.is_greedy and not given.may_exclude_likeliest:
+        return None
+    own = given.sampling
+    return Sampling(
+        seed=0,
+        temperature=own.temperature,
+        top_p=own.top_p,
+        top_k=own.top_k,
+        min_p=own.min_p,
+        typical_p=own.typical_p,
+        top_n_sigma=own.top_n_sigma,
+        xtc_probability=float(applies_xtc(own, given.index)),
+        xtc_threshold=own.xtc_threshold,
+    )
+
+
+def _lazy_logprobs(given: SampleInput, token: mx.array, row: mx.array) -> tuple[mx.array, mx.array]:
+    """The ids of `token` [1] and of the likeliest tokens, and their log-probabilities."""
+    ids = token
+    if count := min(given.sampling.top_logprobs, len(row)):
+        ids = mx.concatenate([token, mx.argpartition(-row, count - 1)[:count].astype(mx.int32)])
+    return ids, row[ids] - mx.logsumexp(row)

@@ -81,10 +81,15 @@ def weigh(settings: Sampling, index: int, row: Row, weights: Row) -> None:
         weights[weights < likely[min(last, len(likely) - 1)]] = 0
     if settings.min_p > 0:
         weights[weights < settings.min_p * weights.max()] = 0
-    if settings.xtc_probability > 0 and _chance(settings.seed, index) < settings.xtc_probability:
+    if applies_xtc(settings, index):
         above = weights[(weights > 0) & (weights >= settings.xtc_threshold * weights.sum())]
         if len(above):
             weights[weights > above.min()] = 0
+
+
+def applies_xtc(settings: Sampling, index: int) -> bool:
+    """Whether XTC excludes tokens at this position of a response."""
+    return settings.xtc_probability > 0 and _chance(settings.seed, index) < settings.xtc_probability
 
 
 def _keep_typical(mass: float, weights: Row) -> None:

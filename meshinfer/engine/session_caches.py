@@ -243,24 +243,37 @@ class SessionTable:
             return best.copy()
         return best
 
-    def evict_to_fit(self, growing: int = 0, step_tokens: int = 0) -> None:
+    def make_room(self, size_bytes: int) -> bool:
+        """Evict so that this much of the reserved memory is unused. False if the running sessions leave less."""
+        free_slots, free_tokens = self._free()
+        needed = size_bytes + sum(kept.size_bytes for kept in self._kept if kept.is_interrupted)
+        if needed > free_tokens * self.token_bytes + free_slots * self.fixed_bytes:
+            return False
+        self.evict_to_fit(further_bytes=size_bytes)
+        return True
+
+    def _free(self, growing: int = 0, step_tokens: int = 0) -> tuple[int, int]:
+        """The slots and tokens that the running sessions leave, after a step as in `evict_to_fit`."""
+        lengths: dict[int, list[int]] = defaultdict(list)
+        for number, trace in self._running.items():
+            lengths[trace.batch or -number].append(len(trace.tokens))
+        used_tokens = sum(len(each) * max(each) for each in lengths.values()) + len(lengths[growing]) * step_tokens
+        # A session that has only started may be about to take over kept caches.
+        taken = sum(bool(trace.tokens or (step_tokens and trace.batch == growing)) for trace in self._running.values())
+        return self.max_sessions - taken, max(0, self.pool_tokens - used_tokens)
+
+    def evict_to_fit(self, growing: int = 0, step_tokens: int = 0, further_bytes: int = 0) -> None:
         """Drop kept caches and logs until they leave enough memory for the running sessions. Promised logs stay.
 
         Args:
             growing: the cache on which the next step runs.
             step_tokens: number of tokens that it adds to each session there.
+            further_bytes: memory that has to stay unused.
         """
         running = self._running.values()
-        lengths: dict[int, list[int]] = defaultdict(list)
-        for number, trace in self._running.items():
-            lengths[trace.batch or -number].append(len(trace.tokens))
-        used_tokens = sum(len(each) * max(each) for each in lengths.values()) + len(lengths[growing]) * step_tokens
-        free_tokens = max(0, self.pool_tokens - used_tokens)
-        # A session that has only started may be about to take over kept caches.
-        taken = sum(bool(trace.tokens or (step_tokens and trace.batch == growing)) for trace in running)
-        free_slots = self.max_sessions - taken
+        free_slots, free_tokens = self._free(growing, step_tokens)
         self._evict_interrupted(free_slots, free_tokens)
-        excess = self.size_bytes - free_tokens * self.token_bytes - free_slots * self.fixed_bytes
+        excess = self.size_bytes + further_bytes - free_tokens * self.token_bytes - free_slots * self.fixed_bytes
         if excess <= 0:
             return
         ended = [kept for kept in self._kept if not kept.is_interrupted]

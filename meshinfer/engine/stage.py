@@ -46,6 +46,10 @@ from meshinfer.engine.structure import (
 Cache = list[Any]
 """mlx-lm's caches, one per entry of the model's cache list. Entries of other stages alias this stage's or shadows."""
 
+_SUBMITTED_AFTER = (1, 4, 16)
+"""Numbers of a stage's layers after which a step may be submitted so far. Each part keeps a GPU busy while Python builds the
+next one. Each further submission costs a command buffer."""
+
 
 class Stage:
     """Layers `[start, end)` of `model`. The stage changes the model, so nothing else may use it until `release`.
@@ -60,6 +64,8 @@ class Stage:
         self.model, self.start, self.end = model, start, end
         self._own_indices = sorted({i for wiring in self.structure.layers[start:end] for i in wiring.cache_indices})
         self._step = _Step()
+        self._early_counts: tuple[int, ...] = _SUBMITTED_AFTER
+        """Those for which layers have yet to be prepared."""
         self._classes: list[tuple[nn.Module, type[nn.Module]]] = []
         """The layers that got another `__call__`, with their original classes."""
         layers = layers_of(model)
@@ -80,6 +86,14 @@ class Stage:
         while self._classes:
             layer, before = self._classes.pop()
             layer.__class__ = before
+
+    def allow_early_submission(self) -> None:
+        """Prepare for calls with `submits_early`. Other calls are not affected."""
+        layers, counts = layers_of(self.model), self._early_counts
+        self._early_counts = ()
+        for index in (self.start + count - 1 for count in counts if self.start + count < self.end):
+            call = self._submitting(self.structure.layers[index + 1].carried, type(layers[index]).__call__)
+            self._classes.append((layers[index], override_call(layers[index], call)))
 
     @property
     def is_first(self) -> bool:
@@ -121,7 +135,7 @@ class Stage:
     # --- one step ---------------------------------------------------------------------------------
 
     def __call__(
-        self, tokens: mx.array, carried: Sequence[mx.array] | None, cache: Cache
+        self, tokens: mx.array, carried: Sequence[mx.array] | None, cache: Cache, *, submits_early: bool = False
     ) -> mx.array | tuple[mx.array, ...]:
         """Run one step over `tokens` [batch, length] (int32), lazily.
 
@@ -129,6 +143,8 @@ class Stage:
             tokens: token ids. The caller has checked that they are in the vocabulary; MLX does not.
             carried: the outputs of the previous stage; None or empty on the first stage.
             cache: from `make_cache`, or batched from such caches.
+            submits_early: the device starts on the first layers while the graph of the others is built. This needs
+                `allow_early_submission`.
 
         Returns:
             Logits [batch, length, vocabulary] on the last stage, else the carried arrays.
@@ -144,6 +160,7 @@ class Stage:
             advanced={id(entry) for entry in self.own_caches(cache)},
         )
         step = self._step
+        step.submits_early = submits_early
         try:
             logits = self.model(tokens, cache=cache)
         finally:
@@ -207,6 +224,16 @@ class Stage:
 
         return call
 
+    def _submitting(self, wanted: Sequence[int], original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            outputs = original(layer, *args, **kwargs)
+            if wanted and self._step.submits_early:
+                arrays = list(arrays_in(outputs))
+                mx.async_eval([arrays[output] for output in wanted])
+            return outputs
+
+        return call
+
     def _advance_shadows(self, arguments: Iterable[Any]) -> None:
         step = self._step
         for entry in arguments:
@@ -227,6 +254,7 @@ class _Step:
     ) -> None:
         self.batch, self.length = batch, length
         self.incoming = incoming
+        self.submits_early = False
         self.outgoing: tuple[mx.array, ...] = ()
         self.advanced = set(advanced)
         """Ids of the caches that the stage's layers advance themselves, and of the shadows that were advanced in this step.

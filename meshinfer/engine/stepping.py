@@ -28,8 +28,10 @@ from meshinfer.engine.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.cache_table import CacheTable, Entry, cut_entry
 from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.draft_model import DraftModel
+from meshinfer.engine.gpu_steps import GpuSteps
 from meshinfer.engine.loader import LoadedSeat
 from meshinfer.engine.next_step import NextStep
+from meshinfer.engine.platform import uses_gpu_path
 from meshinfer.engine.replay_log import ReplayLog, StepOutputs
 from meshinfer.engine.session_caches import LEAST_SHARED_TOKENS, SessionTable, Trace
 from meshinfer.engine.structure import ArraySpec
@@ -86,9 +88,12 @@ class Stepper:
         take turns, so the first of them is expected next."""
         self._next: NextStep | None = None
         """The expected step. While it is set, its caches hold lazy results."""
-        # On a GPU, MLX computes a step while Python builds the next one, and the CPU may not reach an array's memory.
+        self._gpu = (
+            GpuSteps(stage, has_results=self._leads, is_rank=seat.group is not None) if uses_gpu_path() else None
+        )
+        """None on the CPU path."""
         # In a tensor group, sums over all ranks are computed while the graph is built.
-        self._builds_ahead = mx.default_device().type == mx.DeviceType.cpu and seat.group is None
+        self._builds_ahead = self._gpu is None and seat.group is None
         self._captured = CapturedSteps(stage, has_results=self._leads)
 
     @property
@@ -163,7 +168,9 @@ class Stepper:
         return control, self.run(control, tokens, carried)
 
     def run(self, control: StepControl, tokens: mx.array | None, carried: Sequence[mx.array] = ()) -> Any:
-        """Apply the step's cache operations, then run the layers. Returns when the result is computed.
+        """Apply the step's cache operations, then run the layers.
+
+        On the CPU path, it returns when the result is computed. On the GPU path, reading the result waits for it.
 
         Returns:
             On the last stage: logits [rows, vocabulary] if the step samples, else None. If its single row has guesses,
@@ -187,7 +194,10 @@ class Stepper:
                 raise ProtocolError(f"session {number} at {position} tokens", expected=f"{len(trace.tokens)}")
         self._is_in_step = True
         try:
-            outputs = self._run_layers(control, tokens, carried, cache, prepared)
+            if self._gpu is None:
+                outputs = self._run_layers(control, tokens, carried, cache, prepared)
+            else:
+                outputs = self._submit(self._gpu, control, tokens, carried)
         except BadInput as error:
             self._is_in_step = False
             raise ProtocolError(str(error)) from error
@@ -201,6 +211,30 @@ class Stepper:
         if not control.samples or self._steps % _STEPS_PER_CLEARING == 0:
             mx.clear_cache()
         return outputs
+
+    def _submit(self, gpu: GpuSteps, control: StepControl, tokens: mx.array, carried: Sequence[mx.array]) -> Any:
+        """Submit a step, unless it is the one that is ahead."""
+        entry = self.caches.batch(control.cache)
+        if not control.samples:
+            entry.rewind()
+        logits = entry.take_ahead(tokens)
+        return gpu.submit(control, tokens, carried, entry.full()) if logits is None else logits
+
+    def run_ahead(self, control: StepControl, tokens: mx.array) -> bool:
+        """Submit the decode step after `control`, which has just run, with the `tokens` [rows] that are being sampled.
+
+        Returns:
+            Whether it did. This needs the GPU path and the whole model, and memory for a second copy of recurrent states.
+        """
+        if self._gpu is None or self.group is not None or not (self.stage.is_first and self.stage.is_last):
+            return False
+        entry = self.caches.batch(control.cache)
+        if not entry.can_run_ahead or (entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes)):
+            return False
+        self._is_in_step = True
+        self._gpu.submit_ahead(control, tokens, entry)
+        self._is_in_step = False
+        return True
 
     def _run_layers(
         self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any, prepared: NextStep | None

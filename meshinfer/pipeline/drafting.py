@@ -90,6 +90,11 @@ class Drafting:
         self._guessed = len(guesses)
         return guesses
 
+    def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether the draft model may read or guess for the session's next step."""
+        self._follow(session)
+        return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
+
     def answered(self, guesses: int, right: int, seconds: float | None) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""
         if self._guessed:

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -250,9 +250,11 @@ class FirstStage:
             self._send(self._batches.decode(turn, min(free, max_step_tokens(self._load))))
         return True
 
-    def _next_turn(self, prompts: Iterable[int]) -> Turn | None:
+    def _next_turn(self, prompts: Collection[int]) -> Turn | None:
         """Whose step is next. Whatever their shares, micro-batches run between two chunks: no gap is longer than one."""
         batches = self._batches
+        if (prompts or self._resuming) and (ahead := batches.ahead()):
+            return ahead[0]  # the GPU computes it before any chunk, and a session that joins would make it useless
         resuming = [number for number, each in self._resuming.items() if not each.is_recalled or each.next_step]
         turn = self._shares.choose(
             [*resuming, *prompts], batches.ready(), batches.in_flight(), may_prefill=self._may_prefill
@@ -264,6 +266,12 @@ class FirstStage:
 
     def _send(self, forward: Forward) -> None:
         self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
+
+    def run_ahead(self, control: StepControl, tokens: mx.array) -> None:
+        """Submit the decode step after `control`, whose `tokens` are being sampled, if it is likely to be issued as it is."""
+        only = self._batches.only if self._drafting else None
+        if not (self._resuming or (self._drafting and only and self._drafting.is_wanted(*only))):
+            self._batches.run_ahead(control.cache, lambda: self._stepper.run_ahead(control, tokens))
 
     def _draft(self, number: int, tokens: Sequence[int]) -> Sequence[int]:
         """The draft model's guesses for a session."""

@@ -11,11 +11,12 @@ If an answer has to match a grammar, its origin sends the grammar here before it
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.platform import uses_gpu_path
 from meshinfer.engine.sampling import Sample, SampleInput, needs_history, sample_tokens
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
 from meshinfer.wire.records import GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
@@ -42,6 +43,11 @@ class _Session:
     def key(self) -> Key:
         return self.start.origin, self.start.session_id
 
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether the next token is the last one that it may generate."""
+        return self.index + 1 - self.start.emitted >= self.start.max_new_tokens
+
 
 class LastStage:
     """Samples all sessions of an instance, at its last stage."""
@@ -50,6 +56,7 @@ class LastStage:
         """Without `grammars`, sessions that have a grammar are refused."""
         self._send = send
         self._grammars = grammars
+        self._is_on_gpu = uses_gpu_path()
         self._vocab_size = vocab_size
         self._max_sessions = max_sessions
         self._sessions: dict[int, _Session] = {}
@@ -88,13 +95,20 @@ class LastStage:
         if self._grammars is not None:
             self._grammars.forget_origin(origin)
 
-    def finish_step(self, control: StepControl, token_ids: Sequence[Sequence[int]], logits: Any) -> StepAnswer:
+    def finish_step(
+        self,
+        control: StepControl,
+        token_ids: Sequence[Sequence[int]],
+        logits: Any,
+        run_ahead: Callable[[Any], None] | None = None,
+    ) -> StepAnswer:
         """Finish a step that has passed all stages, and build the answer for the first stage.
 
         Args:
             control: the step's control part.
             token_ids: the step's input, one row for each session, with padding.
             logits: [rows, vocabulary] if the step samples, else None.
+            run_ahead: on the GPU path, it gets the tokens of a decode step while they are computed, if a session may go on.
 
         Raises:
             ProtocolError: the step refers to sessions that are unknown here.
@@ -114,7 +128,8 @@ class LastStage:
             return StepAnswer(kept=control.kept)
         if control.has_guesses:
             return StepAnswer(tuple(self._confirm(rows[0], token_ids[0], logits)))
-        drawn = self._draw(rows, logits)
+        goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)
+        drawn = self._draw(rows, logits, run_ahead if goes_on else None)
         return StepAnswer(tuple(self._emit(row, token) for row, token in zip(rows, drawn, strict=True)))
 
     def fail_all(self, code: str, what: str) -> None:
@@ -133,13 +148,26 @@ class LastStage:
         A token depends only on its logits, seed and index. So all are the same as without guesses.
         """
         seen = row.seen
+        all_drawn = self._draw_at_once(row, logits) if self._is_on_gpu and not row.start.has_grammar else None
         for index in range(len(token_ids)):
             row.seen = seen[: len(seen) - len(token_ids) + index + 1]
-            (drawn,) = self._draw([row], logits[index : index + 1])
+            drawn = all_drawn[index] if all_drawn else self._draw([row], logits[index : index + 1])[0]
             token = self._emit(row, drawn)
             yield token
             if token.finish or index + 1 == len(token_ids) or token_ids[index + 1] != token.token_id:
                 return
+
+    def _draw_at_once(self, row: _Session, logits: Any) -> list[Sample] | None:
+        """Sample after each token of a step with guesses, with one wait for the GPU. None if that fails for some of them."""
+        first, count = self._next(row), len(logits)
+        inputs = [
+            replace(first, index=first.index + index, seen=row.seen[: len(row.seen) - count + index + 1])
+            for index in range(count)
+        ]
+        try:
+            return sample_tokens(logits, inputs, self._vocab_size)
+        except MeshinferError:
+            return None
 
     def _begin(self, started: Sequence[SessionStart]) -> None:
         for start in started:
@@ -166,9 +194,11 @@ class LastStage:
             raise ProtocolError(f"a row of session {number}", expected="one that has started and not ended")
         return self._sessions[number]
 
-    def _draw(self, rows: Sequence[_Session], logits: Any) -> list[Sample | MeshinferError]:
+    def _draw(
+        self, rows: Sequence[_Session], logits: Any, meanwhile: Callable[[Any], None] | None = None
+    ) -> list[Sample | MeshinferError]:
         try:
-            return list(sample_tokens(logits, [self._next(row) for row in rows], self._vocab_size))
+            return list(sample_tokens(logits, [self._next(row) for row in rows], self._vocab_size, meanwhile))
         except MeshinferError as error:
             if len(rows) == 1:
                 return [error]
@@ -200,7 +230,7 @@ class LastStage:
         finish = ""
         if drawn.token_id in start.stop_token_ids:
             finish = "stop"
-        elif session.index + 1 - start.emitted >= start.max_new_tokens:
+        elif session.is_at_limit:
             finish = "length"
         # What a reopened session finds may be its own.
         cached_tokens = (session.cached_tokens or 0) if session.index == 0 and not start.resumed else 0

@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
@@ -439,7 +440,8 @@ class SeatLoop:
         self._refresh()
 
     def _finish(self, last_stage: LastStage, control: StepControl, tokens: Any, outputs: Any) -> StepAnswer:
-        answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs)
+        run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
+        answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
         self._progress.tokens = last_stage.tokens
         if control.asks_for_kept:
             answer = replace(answer, kept_sequences=reported(self._stepper.sessions.kept_sequences(MOST_SEQUENCES)))

@@ -18,9 +18,10 @@ from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
 from meshinfer.engine.loader import load_seat
+from meshinfer.engine.platform import uses_gpu_path
 from meshinfer.engine.stage import Stage
 
-pytestmark = pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels")
+pytestmark = pytest.mark.skipif(not has_captures() or uses_gpu_path(), reason="needs the CPU kernels and the CPU path")
 
 
 def usual_step(stage, tokens, carried, cache):
