@@ -112,10 +112,11 @@ class FirstStage:
         placement = load.placement
         self._pool = KvPool(placement.pool_tokens)
         self._shares = FairShare()
-        self._pending = PendingSteps(self._stages, placement.layer_count / placement.seats[0].end - 1)
+        self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
+        later_layers = placement.layer_count / placement.seats[0].end - 1
+        self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds)
         self._reported_at = 0.0
         self._completion = Completion()
-        self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         self._drafting = (
