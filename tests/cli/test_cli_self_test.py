@@ -228,16 +228,17 @@ def test_an_engine_that_does_not_start_is_reported(monkeypatch: pytest.MonkeyPat
     assert "not run: they need the device" in result.stdout
 
 
-def test_only_the_first_chosen_gpu_is_tested(monkeypatch: pytest.MonkeyPatch):
-    gpus = {"0": Gpu(0, "GPU-aaaa", "small"), "1": Gpu(1, "GPU-bbbb", "large", 8 * GIB, driver=580.65)}
-    monkeypatch.setattr(parts, "choose_gpus", lambda wanted: GpuChoice(tuple(gpus[each] for each in wanted)))
-    tell_device = f"import os, sys; sys.exit(os.environ['{DEVICE_VARIABLE}'])"
+@pytest.mark.parametrize(("setting", "device"), [(["1", "0"], "GPU-bbbb"), (["none"], "none"), ([], "")])
+def test_the_first_chosen_gpu_is_tested_and_a_mac_keeps_its_own(monkeypatch: pytest.MonkeyPatch, setting, device):
+    gpus = {"0": Gpu(0, "GPU-aaaa", "small"), "1": Gpu(1, "GPU-bbbb", "large")}
+    monkeypatch.setattr(parts, "choose_gpus", lambda wanted: GpuChoice(tuple(filter(None, map(gpus.get, wanted)))))
+    monkeypatch.setattr(parts, "cuda_build", lambda: "")
+    tell_device = f"import os, sys; sys.exit('device: ' + os.environ['{DEVICE_VARIABLE}'] + '.')"
     monkeypatch.setattr(parts, "engine_command", lambda *_: python(tell_device))
 
-    report = parts.run_self_test(lambda _: None, ["1", "0"])
+    report = parts.run_self_test(lambda _: None, setting)
 
-    assert report.logs["device: engine"] == "GPU-bbbb"
-    assert report.machine["gpu"].startswith("GPU 1 (large), driver 580.65")
+    assert report.logs["device: engine"] == f"device: {device}."
 
 
 def test_warnings_do_not_fail_the_test(monkeypatch: pytest.MonkeyPatch):

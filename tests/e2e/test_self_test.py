@@ -68,7 +68,7 @@ def test_this_machine_passes_in_a_mesh_on_loopback(running: subprocess.Popen[str
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_test_leaves_nothing(running: subprocess.Popen[str], tmp_path: Path, number: int):
-    processes = processes_at("on one node", running)
+    processes = processes_at("mlx-lm's speed", running)
 
     running.send_signal(number)
 

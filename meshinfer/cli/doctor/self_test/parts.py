@@ -28,7 +28,7 @@ from typing import Any, Literal
 
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.nvidia import choose_gpus
+from meshinfer.base.nvidia import CPU, choose_gpus, cuda_build
 from meshinfer.base.units import GIB, format_bytes
 from meshinfer.base.usable_cores import usable_cores
 from meshinfer.cli.agent_client import answer_of, delete, error_of, get, http_client
@@ -192,9 +192,12 @@ class SelfTest:
     def _find_device(self) -> None:
         gpus = choose_gpus(self._gpus)
         self.findings += [Finding("gpu", f"{each.text}; {each.do}", state="notice") for each in gpus.unused if each.do]
-        for gpu in gpus.used[:1]:
+        if gpus.used:
+            gpu = gpus.used[0]
             self.machine["gpu"] = f"{gpu}, driver {gpu.driver:g}, {format_bytes(gpu.total_bytes)}"
             self._box.use_device(gpu.uuid)
+        elif CPU in self._gpus or cuda_build():  # otherwise MLX chooses: on a Mac, the GPU
+            self._box.use_device(CPU)
         self._device = device = self._box.run_job("engine", engine_command("accelerator"))
         self._size = size_for(device, available_bytes())
         limit = device["device_memory_bytes"]

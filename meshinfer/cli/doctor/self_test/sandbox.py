@@ -19,7 +19,7 @@ from typing import Any
 import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
-from meshinfer.base.nvidia import CPU, DEVICE_VARIABLE
+from meshinfer.base.nvidia import DEVICE_VARIABLE
 from meshinfer.cli.settings_file import VARIABLES
 from meshinfer.models.engine_process import without_secrets
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent, children, launch
@@ -41,7 +41,7 @@ class Sandbox:
         self._environment |= {
             JOIN_CODE_VARIABLE: self.join_code,
             "MESHINFER_HOME": str(directory / "no-agent"),
-            DEVICE_VARIABLE: CPU,
+            DEVICE_VARIABLE: "",
             "HF_HOME": str(directory / "hub"),
             "HF_HUB_OFFLINE": "1",
             "PYTHONSAFEPATH": "1",  # the current directory may contain a file named mlx.py
@@ -55,7 +55,7 @@ class Sandbox:
         self._log_starts: dict[Path, int] = {}
 
     def use_device(self, device: str) -> None:
-        """Let all later processes compute on this NVIDIA GPU only, given by its UUID, or on none."""
+        """Let all later processes compute on this NVIDIA GPU only, given by its UUID, or on `nvidia.CPU`."""
         self._environment[DEVICE_VARIABLE] = device
 
     def attempt(self, work: Callable[[], object], seconds: float) -> None:
@@ -92,10 +92,11 @@ class Sandbox:
 
     def start_agent(self, name: str, *options: str) -> RunningAgent:
         """Start the agent of the home `name`, and wait until it serves."""
+        device = self._environment[DEVICE_VARIABLE]
         with self._starting():
             agent = launch(
                 self.directory / name,
-                *("--name", name, *_PRIVATE, "--gpus", self._environment[DEVICE_VARIABLE], *options),
+                *("--name", name, *_PRIVATE, *(("--gpus", device) if device else ()), *options),
                 environment=self._environment,
                 log_file=self.directory / f"{name}.log",
                 ends_with_us=True,
