@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
+
+from meshinfer.pipeline import mlx_sums
+from meshinfer.topology.placement import JACCL
 
 RANKS = 3
 SUMS = """
@@ -41,3 +46,15 @@ def test_all_ranks_get_the_same_bits():
         for rank in ranks:
             rank.kill()
     assert len(set(digests)) == 1
+
+
+def test_rdma_uses_the_cable_although_the_tls_channel_uses_another_network(monkeypatch: pytest.MonkeyPatch):
+    others_ports = json.dumps([("rdma_en4", "192.168.0.0/30")]).encode()
+    exchange = Mock(exchange=lambda data: [bytes(data) if len(data) == 1 else others_ports.ljust(len(data))])
+    monkeypatch.setattr(mlx_sums, "was_in_group", lambda: False)
+    monkeypatch.setattr(mlx_sums, "rdma_ports", lambda: [("rdma_en2", "192.168.0.0/30")])
+    monkeypatch.setattr(mlx_sums, "open_jaccl", opened := Mock())
+
+    mlx_sums.open_mlx_sums(JACCL, 1, [Mock(seat=0)], exchange, Mock(), Mock()).close("the test has ended")
+
+    assert opened.call_args.args[:2] == (1, [[None, "rdma_en4"], ["rdma_en2", None]])
