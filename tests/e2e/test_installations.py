@@ -6,13 +6,14 @@ Slow: each installs all dependencies into a new environment. The git URL names t
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import httpx
 import pytest
+
+from meshinfer.transport.home_lock import api_of
 
 ROOT = Path(__file__).parents[2]
 
@@ -46,9 +47,7 @@ def test_an_installation_answers_and_shows_the_page(tmp_path: Path, model_store:
 
     try:
         assert "Paris" in meshinfer("run", "smollm2-135m", "What is the capital of France?", "--temperature", "0")
-        address = re.search(r"http://127\.0\.0\.1:\d+", meshinfer("connect"))
-        assert address
-        with httpx.Client(base_url=address[0], headers={"accept": "text/html"}, trust_env=False) as client:
+        with httpx.Client(base_url=str(api_of(home)), headers={"accept": "text/html"}, trust_env=False) as client:
             assert "main.js" in client.get("/").raise_for_status().text
             for library in ("preact.js", "hooks.js", "htm.js", "marked.js", "temml.js", "highlight.js"):
                 assert "export" in client.get(f"/page/vendor/{library}").raise_for_status().text
