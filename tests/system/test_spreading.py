@@ -20,6 +20,7 @@ from meshinfer.config import Settings
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import digest_of
 from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import ENDS, UNUSED
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
@@ -75,6 +76,7 @@ class MeshNode(Node):
     def __init__(self, name: str, home: Path, nodes: dict[NodeId, Node], shares: list[str]) -> None:
         super().__init__(name, home / "models", nodes)
         self.shares = shares
+        self.main_node_id = ""
         self.most_sessions = 4
         self.revision = REVISION
         """The hub's newest one."""
@@ -100,6 +102,7 @@ class MeshNode(Node):
                 node_card(
                     node.node_id,
                     holds=(),
+                    main_node_id=getattr(node, "main_node_id", ""),
                     models=node.store.held(),
                     parts=node.parts.announced_parts(),
                     rank_parts=node.parts.announced_rank_parts(),
@@ -331,6 +334,31 @@ async def test_a_whole_copy_becomes_a_share(hub: HubServer, nodes: dict[NodeId, 
     assert hub.served == [], "a node of the mesh has the files"
     assert chris.store.held() == ()
     assert [layers(node(nodes, name)) for name in ("anna", "ben", "chris")] == [((0, 2),), ((2, 4),), ()]
+
+
+async def test_the_gpus_of_a_machine_share_its_whole_copy(
+    tmp_path: Path, hub: HubServer, nodes: dict[NodeId, Node], directory: Path, nursery: trio.Nursery
+) -> None:
+    anna, further = node(nodes, "anna"), MeshNode("anna-gpu1", tmp_path / "anna", nodes, [])
+    further.main_node_id, anna.shares = "anna", ["anna-gpu1", "ben"]
+    nursery.start_soon(further.spreading.run)
+    pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
+    await anna.spreading.spread(MODEL, lambda _: None)
+    assert [held.model_id for held in further.store.held()] == [MODEL]
+    assert (layers(further), layers(node(nodes, "ben")), hub.served) == ((), ((2, 4),), [])
+
+
+async def test_each_gpu_keeps_its_own_part_and_removing_deletes_all(nodes: dict[NodeId, Node], directory: Path) -> None:
+    anna, ben = node(nodes, "anna"), node(nodes, "ben")
+    pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
+    info, main_parts = anna.store.info(MODEL), ben.parts
+    assert info is not None
+    ben.exchange.parts = PartStore(ben.store.root, gpu="GPU-1a")
+    part = await ben.fetch(info, 0, 2)
+    await trio.to_thread.run_sync(part.sync)
+    assert (main_parts.all(), ben.store.unfinished()) == ((), {MODEL: part.size_bytes})
+    ben.store.remove(MODEL)
+    assert ben.exchange.parts.all() == ()
 
 
 async def test_a_model_that_would_run_on_one_other_node_goes_there(hub: HubServer, nodes: dict[NodeId, Node]) -> None:

@@ -91,3 +91,8 @@ def test_an_instance_that_would_fit_with_fewer_sessions_is_not_lost():
     assert not plan(topology, card, replace(SMALL, concurrency=4096), Constraints(exclude=("ada",))).plans
     many = replace(placed(topology).placement, concurrency=4096)
     assert losses(topology, (PlacedModel(card, many),)) == ()
+
+
+def test_the_gpus_of_a_machine_do_not_hide_its_only_copy():
+    topology = Topology.of([node_card("box"), node_card("box-gpu1", main_node_id="box"), node_card("c", holds=())], [])
+    assert only_copies(topology, {MODEL_ID: CARD}) == {"box": (ModelLayers(MODEL_ID, ((0, 8),)),)}

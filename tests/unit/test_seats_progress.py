@@ -21,6 +21,7 @@ from meshinfer.serving.seats.runner_progress import (
     WAITING_SECONDS,
 )
 from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, StartRunner
+from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import SeatRef
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Listening, Loaded, Loading
@@ -382,3 +383,35 @@ def test_runner_without_sessions_is_not_waiting(book: SeatLedger) -> None:
         book.runner_said(KEY, replace(beat(0.0), sessions=0), now)
         book.look_at_runners(now)
         assert book.unreachable_channels(frozenset({NodeId("a")}), now) == []
+
+
+def test_a_runner_on_cuda_may_compile_kernels_but_not_freeze_or_hang() -> None:
+    card = node_card("a", platform="Linux x86_64", computes_float32=False)
+    assert replace(card, computes_float32=True).compile_seconds == replace(card, platform="Darwin").compile_seconds == 0
+
+    def started() -> SeatLedger:
+        ledger = SeatLedger(NodeId("a"), 100 * MIB, 15.0, 60.0, card.compile_seconds)
+        ledger.lease(KEY, PLACEMENT, 50 * MIB, 0.0)
+        ledger.commit(SeatRef(KEY.instance_id, 1, PLACEMENT.placement_id), 0.0)
+        ledger.runner_said(KEY, Listening(7, b"certificate"), 0.0)
+        ledger.runner_said(KEY, Loading(40 * MIB, 40 * MIB, 0), 0.0)
+        return ledger
+
+    def work(ledger: SeatLedger, start: float, seconds: float, *, in_step: bool) -> list[str]:
+        for number in range(1, int(seconds / LOOK_SECONDS) + 1):
+            now = start + number * LOOK_SECONDS
+            ledger.runner_said(KEY, beat((now - start) * in_step), now)
+            ledger.look_at_runners(now)
+            ledger.tick(now)
+            if states(ledger) == ["failed"]:
+                break
+        return states(ledger)
+
+    hanging, frozen = started(), started()
+    for ledger in (hanging, frozen):
+        assert work(ledger, 0, 70, in_step=False) == ["loading"], "it warms up"
+        ledger.runner_said(KEY, Loaded(40 * MIB, 50 * MIB, 1.0), 70)
+        ledger.runner_said(KEY, Linked(1), 70)
+        assert work(ledger, 70, 12, in_step=True) == ["ready"]
+    assert work(hanging, 82, 65, in_step=True) == ["failed"]
+    assert looks(frozen, 82, FLOOR_SECONDS) is not None

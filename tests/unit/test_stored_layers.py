@@ -140,3 +140,12 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     with trio.move_on_after(RETRY_SECONDS + 2 * LOOK_SECONDS):
         await keep_spare_copies(this_node, copy)
     assert tried == [(0, 6), (0, 5)] * 3
+
+
+def test_the_gpus_of_a_machine_count_as_one_copy() -> None:
+    further = replace(with_part("b", (3, 6)), main_node_id=A)
+    nodes = [with_part("a", (0, 3)), further, with_part("c", (6, 8))]
+    assert spare_copies(SPLIT, B, nodes) == ()
+    assert spare_copies(SPLIT, C, nodes) == ((0, 3), (3, 6))
+    in_common_store = [node_card("a"), node_card("b", main_node_id=A), with_part("c", (6, 8))]
+    assert spare_copies(SPLIT, C, in_common_store) == ((0, 3), (3, 6))

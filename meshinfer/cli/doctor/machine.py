@@ -115,14 +115,17 @@ def engine(home: Path) -> Finding:
 
 def devices(home: Path) -> list[Finding]:
     """What computes here, then this machine's other GPUs, each with the reason if it is not used."""
-    from meshinfer.serving.machine.facts import engine_facts  # noqa: PLC0415 - takes a second
+    from meshinfer.serving.machine.facts import EngineFacts, engine_facts  # noqa: PLC0415 - takes a second
     from meshinfer.serving.machine.gpu_nodes import take_device  # noqa: PLC0415
+
+    async def ask_engine(own: Settings) -> EngineFacts:
+        return await engine_facts(own.home)
 
     unused: list[UnusedGpu] = []
     with tempfile.TemporaryDirectory() as nowhere:  # the home of an agent that never ran stays as it is
         here = replace(settings(home)[0], home=home if home.is_dir() else Path(nowhere))
         try:
-            _, facts, others = trio.run(take_device, here, lambda own: engine_facts(own.home), unused.append)
+            _, facts, others = trio.run(take_device, here, ask_engine, unused.append)
         except MeshinferError as error:
             found = [Finding("engine", error.what, error.do, "bad")]
         else:
