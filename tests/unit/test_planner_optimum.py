@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import chain, combinations, pairwise, permutations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from planning_cases import models, topologies, workloads
 
@@ -28,7 +28,7 @@ from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import NodeSpeed, is_plausible
 
 ANYTHING = Constraints()
 CLOSE = 1.01
@@ -301,6 +301,7 @@ def test_a_faster_machine_never_predicts_worse(topology, card, workload, data):
         stream_bytes_per_second=speed.stream_bytes_per_second * data.draw(st.floats(1, 10)),
         flops_per_second=speed.flops_per_second * data.draw(st.floats(1, 10)),
     )
+    assume(is_plausible("q4g64", faster, node.arithmetic, node.cpu_cores))  # the planner ignores other speeds
     cards = [replace(n, speeds=(KindSpeed("q4g64", faster),)) if n is node else n for n in topology.nodes]
     after = Topology.of(cards, topology.links)
     assert seconds(after, card, workload) <= seconds(topology, card, workload) * SLACK
