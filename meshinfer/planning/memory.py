@@ -39,6 +39,8 @@ _FUSED_HEAD_WIDTHS = frozenset({64, 80, 96, 128})
 """Widths of heads for which both Metal and CUDA have a fused kernel for prefill. CUDA's also needs 16-bit floats."""
 _OWN_ATTENTION = frozenset({"gemma2", "olmo"})
 """Types of models whose code in mlx-lm computes the scores itself."""
+_SAMPLING_BYTES_PER_LOGIT = 24
+"""Temporary arrays of sampling on a GPU, with all filters. Without filters they take 12."""
 
 
 def seat_memory(
@@ -144,7 +146,8 @@ def activation_bytes(
       Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
     - the second copy of a cache.
 
-    Decoding needs less. Logits are computed for the last position only: 4 V bytes per session.
+    Decoding needs less, unless a GPU samples a large vocabulary for many sessions. Logits are computed for the
+    last position only: 4 V bytes per session.
     """
     arithmetic = Arithmetic(arithmetic)
     element = card.element_bytes(arithmetic)
@@ -166,6 +169,8 @@ def activation_bytes(
         copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
         scores = copies * heads * chunk * context_tokens * element
         peak = (8 * card.hidden_size + 4 * inner) * chunk * element + scores + growth
+    if arithmetic is Arithmetic.AS_STORED:
+        peak = max(peak, _SAMPLING_BYTES_PER_LOGIT * card.vocab_size * concurrency)
     logits = 4 * card.vocab_size * concurrency
     # Plus 10 % for allocator rounding, norms and rotary tables, which the sum leaves out.
     return (peak + logits) * 11 // 10

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
 
 import pytest
 import trio
@@ -11,12 +13,15 @@ from whole_agents import simulate
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
+from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.machine import usable_memory
+from meshinfer.serving.machine import speed_probe, usable_memory
+from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.wire.speed_probe import MemoryTrial, SpeedReport
 
 MODEL = model_card((8 * MIB,) * 4, kv_elements_per_token=1024)
 """32 MiB of weights, and 8 KiB of KV cache per token."""
@@ -95,3 +100,28 @@ def test_a_shortage_is_reported_as_one_and_passes(monkeypatch: pytest.MonkeyPatc
         assert await answers(cluster)
 
     play(1, lambda: real_bytes[0], 0, story)
+
+
+@pytest.mark.parametrize("is_gpu", [True, False])
+def test_a_memory_trial_sets_no_lasting_limit_on_a_gpu(
+    is_gpu: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There, a refusal may be due to a program that ends."""
+    tried: list[int] = []
+    limits: list[int] = []
+
+    async def ask(question: ProbeQuestion) -> SpeedReport:
+        tried.append(question.memory_bytes)
+        return SpeedReport((), MemoryTrial(OFFERED_BYTES, MIB, "refused"), 1.0)
+
+    async def scenario(cluster: Cluster) -> None:
+        serving = cluster.nodes[0].serving
+        serving.this_node.announce(computes_float32=not is_gpu)
+        with trio.move_on_after(1):
+            store = ModelStore(tmp_path)
+            await speed_probe.node_probe(serving.this_node, serving.seats, store, limit_memory=limits.append).run()
+
+    monkeypatch.setattr(speed_probe, "ask_process", ask)
+    monkeypatch.setattr(speed_probe, "ProbePorts", partial(speed_probe.ProbePorts, in_thread=at_once))
+    simulate(Cluster(random.Random(1), memory_bytes=OFFERED_BYTES), scenario, 1)
+    assert (tried, limits) == (([0], []) if is_gpu else ([OFFERED_BYTES], [MIB]))

@@ -301,3 +301,8 @@ def test_attention_scores_count_where_gpus_compute_them_whole(
     assert (activation_bytes(card, 32_768, 1, Arithmetic.AS_STORED, 512) < scores) == is_fused
     assert fuses_attention(card, Arithmetic.FLOAT32_OVER_STORED)
     assert not fuses_attention(card, Arithmetic.FLOAT32)
+
+
+def test_sampling_on_a_gpu_counts_where_it_exceeds_a_prefill_chunk() -> None:
+    card = card_of(SHAPES["gemma-3-1b"])
+    assert activation_bytes(card, 256, 16, Arithmetic.AS_STORED, 512) > 24 * card.vocab_size * 16
