@@ -117,6 +117,7 @@ def test_a_memory_trial_sets_no_lasting_limit_on_a_gpu(
     async def scenario(cluster: Cluster) -> None:
         serving = cluster.nodes[0].serving
         serving.this_node.announce(computes_float32=not is_gpu)
+        await cluster.until(lambda: serving.this_node.own_card().computes_float32 != is_gpu)
         with trio.move_on_after(1):
             store = ModelStore(tmp_path)
             await speed_probe.node_probe(serving.this_node, serving.seats, store, limit_memory=limits.append).run()
