@@ -45,6 +45,7 @@ from rich.table import Table
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.nvidia import cuda_build
 from meshinfer.base.units import MIB, format_bytes, format_seconds
 from meshinfer.cli.agent_client import delete, get, post
 from meshinfer.cli.chat import Answer, Dials, Page, ask_model
@@ -52,6 +53,7 @@ from meshinfer.cli.plan import previews
 from meshinfer.cli.status import layers_of, links_table
 from meshinfer.config import Settings
 from meshinfer.engine.cpu.build import built_library
+from meshinfer.models.engine_process import engine_command
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan
@@ -64,7 +66,8 @@ from meshinfer.transport.mesh_key import new_join_code
 from meshinfer.wire.messages import ModelInfo
 
 MODEL = ModelId("smollm2-135m")
-QUESTION = "What is the capital of France?"
+QUESTION = "What is the name of the capital of France?"
+"""Without "the name of", two first words are so close that a GPU's 16 bits decide between them."""
 EXPECTED = "Paris"
 # Measured over a longer answer, so that one slow step changes the speed little.
 LONG_QUESTION = "Explain in a few sentences what a laptop is."
@@ -491,6 +494,9 @@ def main() -> int:
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures to this file")
     options = parser.parse_args()
+    if cuda_build():  # the agents' memory limits are smaller than a CUDA context
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        subprocess.run(engine_command("accelerator"), stdout=subprocess.DEVNULL, check=False)  # builds the CPU kernels
     cache = platformdirs.user_cache_path("meshinfer-demo", appauthor=False)
     root = Path(tempfile.mkdtemp(prefix="meshinfer-demo-"))
     keeps_logs = False

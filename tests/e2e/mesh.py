@@ -22,7 +22,8 @@ from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.demo import nodes_needed
 
 MODEL = "smollm2-135m"
-FRANCE = "What is the capital of France?"
+FRANCE = "What is the name of the capital of France?"
+"""Without "the name of", two first words are so close that a GPU's 16 bits decide between them."""
 SETTLE_SECONDS = 60.0
 PLACE_SECONDS = 180.0
 """Time for three runners to start and load on two cores that are shared with other tests."""
