@@ -8,6 +8,7 @@ the CPU loads the CPU build from the cache instead: `mlx.core` uses a `libmlx.so
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -42,6 +43,12 @@ def use_cuda() -> bool:
     _drop_unfinished(kernels)
     os.environ.setdefault("MLX_PTX_CACHE_DIR", str(kernels))
     return True
+
+
+def spare_the_gpu() -> None:
+    """Let a job that runs no model use the CPU build if it is there: a CUDA context would take memory that seats were promised."""
+    if nvidia.cuda_build() and spare_mlx().exists():
+        os.environ[nvidia.DEVICE_VARIABLE] = nvidia.CPU
 
 
 def _drop_unfinished(kernels: Path) -> None:
@@ -119,7 +126,12 @@ def _install(*arguments: str) -> None:
 
 def main() -> None:
     """Install what this machine's GPUs need, and name those that stay unused."""
+    parser = argparse.ArgumentParser(prog="python -m meshinfer.engine.cuda", description=main.__doc__)
+    parser.add_argument("--cpu-build", action="store_true", help="only print the directory of MLX's CPU build")
     try:
+        if parser.parse_args().cpu_build:
+            sys.stdout.write(str(provide_cpu_build().parents[2]))
+            return
         install_cuda_build()
     except MeshinferError as error:
         sys.exit(str(error))

@@ -20,6 +20,8 @@ from packaging.utils import parse_wheel_filename
 from meshinfer.cli.share import fetch
 from meshinfer.cli.share.server import ShareServer
 from meshinfer.cli.share.wheels import needed, pack, pip_wheel
+from meshinfer.engine.cpu.build import spare_mlx
+from meshinfer.testing.gpus import fake_gpus
 
 
 def test_a_wheel_has_the_files_of_the_installed_package_without_those_of_its_installer(tmp_path: Path):
@@ -67,6 +69,23 @@ def test_everything_that_meshinfer_needs_is_packed_and_no_tool_of_its_developers
     names = {each.name.lower() for each in needed()}
     assert {"meshinfer", "mlx", "trio", "h11"} <= names  # h11: needed by a needed package
     assert not {"pytest", "ruff", "playwright"} & names
+
+
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
+def test_a_machine_with_the_cuda_build_shares_the_cpu_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / "cache"))
+    fake_gpus(tmp_path / "fakes", [])
+    monkeypatch.syspath_prepend(tmp_path / "fakes")
+    (library := spare_mlx() / "lib" / "libmlx.so").parent.mkdir(parents=True)
+    library.write_text("for the CPU")
+    (about := spare_mlx().parent / "mlx_cpu-1.dist-info").mkdir()
+    (about / "METADATA").write_text("Name: mlx-cpu\nVersion: 1\n")
+    (about / "RECORD").write_text("mlx/lib/libmlx.so,,\nmlx_cpu-1.dist-info/METADATA,,\n")
+
+    wheel = pack(next(each for each in needed() if each.name == "mlx-cpu"), tmp_path)
+
+    with zipfile.ZipFile(wheel) as archive:
+        assert archive.read("mlx/lib/libmlx.so") == b"for the CPU"
 
 
 def test_the_address_is_a_page_for_browsers_and_an_installer_for_the_terminal(tmp_path: Path):

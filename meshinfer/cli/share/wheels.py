@@ -26,6 +26,7 @@ from packaging.utils import canonicalize_name
 
 import meshinfer
 from meshinfer.base.errors import Refused
+from meshinfer.base.nvidia import cuda_build
 
 _OF_INSTALLATION = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json"}
 _SOURCE_WHEEL = "Wheel-Version: 1.0\nGenerator: meshinfer share\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -53,7 +54,18 @@ def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
             requirement = Requirement(line)
             if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
                 wanted += [(requirement.name, each) for each in ("", *requirement.extras)]
+    if "mlx-cpu" in found and cuda_build():
+        found["mlx-cpu"] = _cpu_build()
     return [found[key] for key in sorted(found)]
+
+
+def _cpu_build() -> metadata.Distribution:
+    """The package mlx-cpu from the engine's cache: the installed one has lost its library to the CUDA build."""
+    command = [sys.executable, "-P", "-m", "meshinfer.engine.cuda", "--cpu-build"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    for distribution in metadata.distributions(name="mlx-cpu", path=[done.stdout]) if done.returncode == 0 else ():
+        return distribution
+    raise Refused("MLX's CPU build is not on this machine", do="share again when the package index can be reached")
 
 
 def pack_all(distributions: Iterable[metadata.Distribution], directory: Path) -> Generator[Path]:
