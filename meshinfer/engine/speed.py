@@ -22,8 +22,10 @@ Times are taken with `Platform.timer`. Runs in which another program took a core
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
@@ -38,8 +40,9 @@ from meshinfer.engine.block_layers import use_blocks
 from meshinfer.engine.captured_steps import CapturedSteps
 from meshinfer.engine.cpu.float32 import compute_in_float32
 from meshinfer.engine.cpu.library import resumer, thread_count
+from meshinfer.engine.gpu_steps import without_needless_masks
 from meshinfer.engine.loader import parameters_of
-from meshinfer.engine.platform import Platform
+from meshinfer.engine.platform import Platform, uses_gpu_path
 from meshinfer.engine.repeat import Clock, Times, repeat
 from meshinfer.engine.sampling import SampleInput, sample_tokens
 from meshinfer.engine.stage import Stage
@@ -267,12 +270,16 @@ class _RandomStage:
         """Run one decode step, as `engine.stepping` does. The context grows by one token."""
         tokens = mx.zeros((self.rows, 1), mx.int32)
         if self.captured.run(1, tokens, (), self.cache) is None:
-            mx.eval(self.stage(tokens, (), self.cache), self.stage.state_arrays(self.cache))
+            self._run(tokens, self.cache)
 
     def prefill(self, tokens: int) -> None:
         """Run the first prefill chunk of a prompt."""
-        cache = _batch_cache(self.stage)
-        mx.eval(self.stage(mx.zeros((1, tokens), mx.int32), (), cache), self.stage.state_arrays(cache))
+        self._run(mx.zeros((1, tokens), mx.int32), _batch_cache(self.stage))
+
+    def _run(self, tokens: mx.array, cache: list[Any]) -> None:
+        with without_needless_masks(cache, sys.maxsize) if uses_gpu_path() else nullcontext():  # no row is padded
+            outputs = self.stage(tokens, (), cache)
+        mx.eval(outputs, self.stage.state_arrays(cache))
 
     def reset(self, rows: int) -> None:
         """Use new caches for `rows` sessions without context."""
