@@ -39,6 +39,7 @@ import msgspec
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import end_with_a_starved_thread
+from meshinfer.engine.cuda import spare_the_gpu
 from meshinfer.engine.platform import Platform, prepare_process
 from meshinfer.models.context import longest_context
 from meshinfer.models.filenames import CONFIG, TENSOR_USES
@@ -112,6 +113,8 @@ def main() -> None:
     grammar.add_argument("directory", type=Path)
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(name)s: %(message)s", stream=sys.stderr)
+    if given.command in {"describe", "check", "convert-gguf"}:
+        spare_the_gpu()
     match given.command:
         case "seat":
             end_with_a_starved_thread()

@@ -55,6 +55,14 @@ def test_a_gpu_keeps_its_kernels_in_the_cache_and_builds_none_for_the_cpu(
     assert sorted(path.name for path in kernels.iterdir()) == ["whole.ptx", "whole.txt"]
 
 
+def test_describing_a_model_takes_no_gpu_if_the_cpu_build_is_there() -> None:
+    cuda.spare_the_gpu()
+    assert cuda.use_cuda()
+    spare_mlx().mkdir(parents=True)
+    cuda.spare_the_gpu()
+    assert not cuda.use_cuda()
+
+
 def test_without_a_driver_the_engine_loads_the_cpu_build_from_the_cache(fakes: Path) -> None:
     fake_gpus(fakes, ["No devices were found"], exit_code=6)
     installed, spare = nvidia.mlx_library(), spare_mlx() / "lib" / "libmlx.so"

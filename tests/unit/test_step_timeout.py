@@ -6,7 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.pending_steps import PendingSteps
 from meshinfer.pipeline.step_timeout import FIRST_FLOOR_SECONDS, FLOOR_SECONDS, UNKNOWN_SECONDS, StepTimeout
+from meshinfer.wire.steps import StepControl
 
 STAGE_SECONDS = st.lists(st.floats(0.001, 10), min_size=1, max_size=8)
 
@@ -79,3 +81,11 @@ def test_a_step_with_a_long_context_is_not_taken_for_a_hang():
     assert counters.heartbeat().decode_factor > 16
     counters.end_step(decode=True)
     assert counters.heartbeat().decode_factor == 1, "once it is measured there"
+
+
+def test_a_stage_on_cuda_may_compile_in_any_step() -> None:
+    pending = PendingSteps(2, 1.0, compile_seconds=60.0)
+    for _ in range(10):
+        pending.timeout.observe(0, 0.01, was_idle=True)
+    pending.issue(StepControl(rows=((1, 9, 1),), samples=True), 0.0)
+    assert pending.oldest_due()[2] == FLOOR_SECONDS + 60.0
