@@ -234,7 +234,8 @@ async def delete_model(backend: Backend, model_id: ModelId) -> None:
     """
     await backend.pulls.cancel(model_id)
     placements = (one.placement for one in backend.instances() if one.placement.model_id == model_id)
-    if any(backend.node_id in placement.node_ids for placement in placements):
+    here = {backend.node_id, *(node.node_id for node in backend.topology().nodes if node.machine_id == backend.node_id)}
+    if any(here.intersection(placement.node_ids) for placement in placements):
         await unload_idle(backend, model_id)
     await backend.remove_model(model_id)
 

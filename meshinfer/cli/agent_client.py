@@ -192,3 +192,9 @@ def _is_unknown_name(error: BaseException | None) -> bool:
     while error is not None and not isinstance(error, socket.gaierror):
         error = error.__cause__ or error.__context__
     return error is not None
+
+
+def own_node_ids(api: str, api_key: str) -> set[str]:
+    """The agent's node, and those that it has started for further GPUs. They share their model files."""
+    here, nodes = get(api, api_key, "/node_id"), get(api, api_key, "/topology")["nodes"]
+    return {here, *(node_id for node_id, node in nodes.items() if node.get("main_node_id") == here)}

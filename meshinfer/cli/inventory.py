@@ -210,15 +210,15 @@ _Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name
 
 def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
     """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
-    from meshinfer.cli.agent_client import delete, get
+    from meshinfer.cli.agent_client import delete, get, own_node_ids
     from meshinfer.transport.home_lock import api_of
 
     url = api_of(home_or_default(home))
     for model in _to_delete(models, home, api_key, yes=yes):
         if url:
-            here, instances = get(url, api_key, "/node_id"), get(url, api_key, "/instance")["instances"]
+            here, instances = own_node_ids(url, api_key), get(url, api_key, "/instance")["instances"]
             for each in instances:
-                is_here = each["model_id"] == model and any(seat["node_id"] == here for seat in each["seats"])
+                is_here = each["model_id"] == model and any(seat["node_id"] in here for seat in each["seats"])
                 if is_here and not is_answering(each):
                     delete(url, api_key, f"/instance/{each['instance_id']}")
         remove_model(model, home, api_key)

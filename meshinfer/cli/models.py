@@ -406,11 +406,11 @@ def _mesh_models(
 
 
 def _has_layers(api: str, api_key: str, model: str) -> bool:
-    """Whether the agent's node has a seat of the model."""
-    from meshinfer.cli.agent_client import get
+    """Whether the agent's machine has a seat of the model."""
+    from meshinfer.cli.agent_client import get, own_node_ids
 
-    here = get(api, api_key, "/node_id")
+    here = own_node_ids(api, api_key)
     instances = get(api, api_key, "/instance")["instances"]
     return any(
-        seat["node_id"] == here for instance in instances if instance["model_id"] == model for seat in instance["seats"]
+        seat["node_id"] in here for instance in instances if instance["model_id"] == model for seat in instance["seats"]
     )

@@ -164,6 +164,7 @@ def test_commands_wait_until_the_agent_has_noticed(
         write_tiny_model(staging.files)
         store.publish(staging, {}, describe_tiny, ProgressObserver())
     agent.says("/node_id", "idA")
+    agent.says("/topology", {"nodes": {}})
     agent.says("/instance", {"instances": []})
     agent.says("/models", {"models": [{"model_id": "owner/tiny", "node_ids": ["idA"], "digest": "d"}]})
 
@@ -175,8 +176,10 @@ def test_commands_wait_until_the_agent_has_noticed(
     assert len(waits) == 1
 
 
-def test_model_in_use_on_this_node_is_not_removed(tmp_path: Path, agent: ScriptedAgent):
-    agent.says("/node_id", "idA")
+@pytest.mark.parametrize("here", ["idA", "idMain"])
+def test_model_in_use_on_this_machine_is_not_removed(tmp_path: Path, agent: ScriptedAgent, here: str):
+    agent.says("/node_id", here)
+    agent.says("/topology", {"nodes": {"idA": {"main_node_id": "idMain"}}})
     agent.says("/instance", {"instances": [INSTANCE]})
 
     with one_agent(tmp_path):
@@ -190,6 +193,7 @@ def test_model_in_use_on_this_node_is_not_removed(tmp_path: Path, agent: Scripte
 
 def test_model_in_use_only_on_other_nodes_can_be_removed(tmp_path: Path, agent: ScriptedAgent):
     agent.says("/node_id", "idB")
+    agent.says("/topology", {"nodes": {"idA": {}}})
     agent.says("/instance", {"instances": [INSTANCE]})
 
     with one_agent(tmp_path):

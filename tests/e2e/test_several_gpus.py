@@ -49,6 +49,7 @@ if "meshinfer.runner" in sys.orig_argv:
 @contextmanager
 def machine(directory: Path, gpus: list[str], *options: str, **variables: str) -> Iterator[RunningAgent]:
     environment = {**os.environ, **fake_gpus(directory / "fakes", gpus), **variables}
+    environment.pop("CUDA_VISIBLE_DEVICES", None)
     (directory / "fakes" / "sitecustomize.py").write_text(ENGINE)
     options = ("--name", "box", "--no-discovery", "--set", "listen_host=127.0.0.1", *options)
     running = start(directory / "home", *options, environment=environment)
@@ -117,8 +118,15 @@ def test_a_model_spans_two_gpus_and_two_models_take_one_each(tmp_path: Path, mod
         mesh.delete_all("box")
 
         for name in (MODEL, "second"):
-            client(running.url).completions.create(model=name, prompt="Hello", max_tokens=2)
+            client(running.url).chat.completions.create(
+                model=name, messages=[{"role": "user", "content": "Hi"}], max_tokens=2
+            )
         seats = [[seat["node_id"] for seat in each["seats"]] for each in instances(running.url)]
         assert sorted(seats) == [[node_id] for node_id in sorted(ids)]
         assert len(list(running.home.rglob("*.safetensors"))) == 2
+
+        further = next(each for each in instances(running.url) if each["seats"][0]["node_id"] != running.node_id)
+        remove = ("-m", "meshinfer.cli", "rm", further["model_id"], "--home", str(running.home))
+        subprocess.run([sys.executable, *remove], check=True, capture_output=True)
+        wait_until(lambda: len(instances(running.url)) == 1, SETTLE_SECONDS, "the removed model is unloaded")
         mesh.free()
