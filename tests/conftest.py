@@ -1,6 +1,7 @@
 """Settings for all tests: repeatable sampling, no deadline per hypothesis example, cheap garbage collections, libp2p."""
 
 import gc
+import os
 import random
 from functools import partial
 
@@ -11,6 +12,9 @@ from meshinfer.api import inference
 from meshinfer.transport.vendored import find_libp2p
 
 find_libp2p()
+
+# Tests compute on the CPU; CUDA_VISIBLE_DEVICES=0 asks for an NVIDIA GPU.
+os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
 
 # A deadline per example would fail on a busy machine.
 settings.register_profile("meshinfer", deadline=None)
