@@ -63,7 +63,7 @@ def test_tokens_may_differ_only_at_near_ties(split, margins, state, text):
         ("metal", 800, 1200, "bad"),
         ("metal", 950, 1000, "notice"),
         ("cuda", 800, 3000, "good"),
-        ("cuda", 1200, 100, "bad"),
+        ("cuda", 950, 100, "bad"),
     ],
 )
 def test_the_peak_on_the_device_must_keep_the_promise(device, arrays, process, state):

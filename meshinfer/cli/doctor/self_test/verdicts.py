@@ -15,8 +15,9 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.doctor.finding import Finding
 
-TIE_IN_16_BITS = 0.5
-"""The largest margin of a near tie. Logits near 12 have steps of 0.06 in bfloat16; a random token has a margin of 12."""
+TIE_IN_16_BITS = 1.0
+"""The largest margin of a near tie. Measured on a CPU in 300 tokens: up to 0.11 with results rounded to bfloat16, and 0.5 with
+MLX's own bfloat16 operations; 3 to 11 if one of 16 layers or a few tokens of the KV cache are missing."""
 TIE_IN_FLOAT32 = 1 / 32
 """The CPU kernels round the inputs of products to 16-bit integers."""
 MEMORY_EXCESS = 0.1
@@ -107,8 +108,9 @@ def judge_memory(runner: RunnerMemory, device: Literal["cpu", "metal", "cuda"]) 
         text = f"{runner.name}: GPU {arrays} ({promised} with the runner), process {process}"
     if not runner.peak_arrays:
         return Finding("memory", f"{runner.name}: the runner reports no peak", state="bad")
-    # With CUDA the promise is of device memory, which the process's figure lacks.
-    peak = runner.peak_arrays if device == "cuda" else max(runner.peak_arrays, runner.peak_process)
+    peak = max(runner.peak_arrays, runner.peak_process)
+    if device == "cuda":  # the promise is of device memory; the CUDA context is taken to need the rest of it
+        peak = runner.peak_arrays + runner.promised - runner.promised_arrays
     if peak > runner.promised * (1 + MEMORY_EXCESS):
         return Finding("memory", f"{text}; {peak / runner.promised - 1:.0%} above the promise", state="bad")
     if device != "cpu" and runner.peak_arrays > runner.promised_arrays * (1 + MEMORY_EXCESS):
