@@ -1,5 +1,6 @@
 """Stopping runners: unresponsive ones are killed at once, and one that hangs in the kernel does not block the seats."""
 
+import logging
 import signal
 import socket
 import subprocess
@@ -25,6 +26,21 @@ async def test_unresponsive_runner_is_killed_without_a_stop_request(at_once: boo
     assert process.returncode == -signal.SIGKILL
     with theirs:
         assert bool(theirs.recv(4096)) is not at_once
+
+
+async def test_last_errors_of_a_crashed_runner_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    ours, theirs = socket.socketpair()
+    crash = "import os; os.write(2, b'[METAL] Command buffer execution failed\\n'); os.kill(os.getpid(), 15)"
+    with theirs:
+        process = await trio.lowlevel.open_process(
+            [sys.executable, "-c", crash], pass_fds=(theirs.fileno(),), stderr=subprocess.PIPE
+        )
+    runner = RunnerProcess(process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)))
+
+    with caplog.at_level(logging.INFO):
+        await runner.listen(lambda _: trio.lowlevel.checkpoint())
+
+    assert "ended with status -15\n[METAL] Command buffer execution failed" in caplog.text
 
 
 @pytest.mark.parametrize("at_once", [True, False])

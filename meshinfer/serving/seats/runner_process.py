@@ -41,7 +41,7 @@ KILLED_SECONDS = 5.0
 """How long to wait for a killed process. The kernel frees tens of gigabytes in 1 to 2 s. A process that hangs in the
 kernel (a dead disk, a driver) may never end, and the other seats must not wait for it."""
 STDERR_LINES = 40
-"""The last lines of a runner's standard error, kept for the error message if it crashes."""
+"""The last lines of a runner's standard error, kept for the log and the error message if it crashes."""
 
 
 class Runner(Protocol):
@@ -103,6 +103,7 @@ class RunnerProcess:
         self._send_lock = trio.Lock()
         self._last_errors: deque[str] = deque(maxlen=STDERR_LINES)
         self._listening: Listening | None = None
+        self._was_killed = False
         self._heard = trio.Event()
         self._started_at = trio.current_time()
         self._passed: deque[trio.Event] = deque()
@@ -184,6 +185,10 @@ class RunnerProcess:
                 self._last_errors.append(str(error))
             await self.stop()
             nursery.cancel_scope.cancel()
+        if self._process.returncode and not self._was_killed:
+            # A repair hides the crash from clients. MLX aborts on errors of the GPU, and only this text names them.
+            errors = "".join(f"\n{line}" for line in self._last_errors)
+            log.info("runner process %d ended with status %d%s", self.pid, self._process.returncode, errors)
         return self._exit_reason()
 
     async def stop(self, *, at_once: bool = False) -> None:
@@ -195,6 +200,7 @@ class RunnerProcess:
                 with trio.move_on_after(STOP_GRACE_SECONDS):
                     await self._process.wait()
             if self._process.returncode is None:
+                self._was_killed = True
                 self._process.kill()
                 with trio.move_on_after(KILLED_SECONDS):
                     await self._process.wait()
