@@ -22,6 +22,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     Completion,
     Request,
     RunnerMemory,
+    check_undisturbed,
     judge_memory,
     judge_speed,
     judge_tokens,
@@ -50,6 +51,17 @@ def test_tokens_may_differ_only_at_near_ties(split, margins, state, text):
 
     assert found.state == state
     assert text in found.text
+
+
+def test_a_repair_does_not_hide_a_crashed_runner():
+    def instances(epoch, placement_id):
+        return [{"epoch": epoch, "placement": {"placement_id": placement_id}}]
+
+    wanted, split = {"placement_id": "split"}, instances(1, "split")
+    check_undisturbed(wanted, split, split)
+    for seen in ([instances(2, "whole")], [split, instances(2, "split")], [split, []]):
+        with pytest.raises(MeshinferError, match="placed again"):
+            check_undisturbed(wanted, *seen)
 
 
 @pytest.mark.parametrize(

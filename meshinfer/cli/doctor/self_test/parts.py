@@ -48,6 +48,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     Completion,
     Request,
     RunnerMemory,
+    check_undisturbed,
     judge_memory,
     judge_speed,
     judge_tokens,
@@ -233,13 +234,14 @@ class SelfTest:
 
     def _generate(self, form: str) -> None:
         bench, plan = self._load(form)
-        complete = partial(_complete, bench.agent.url)
+        complete, before = partial(_complete, bench.agent.url), get(bench.agent.url, "", "/instance")["instances"]
         greedy, seeded, *together = self._requests()
         completions = [complete(greedy), complete(seeded)]
         with ThreadPoolExecutor() as pool:
             completions += pool.map(complete, together)
-        self._completions[form] = completions
         time.sleep(_HEARTBEAT_SECONDS)
+        check_undisturbed(plan["placement"], before, get(bench.agent.url, "", "/instance")["instances"])
+        self._completions[form] = completions
         agents = {agent.node_id: agent for agent in self._agents.values()}
         for number, terms in enumerate(plan["memory"], 1):
             [runner] = get(agents[terms["node_id"]].url, "", "/state")["runners"]
@@ -325,8 +327,9 @@ class SelfTest:
             if form == "pipeline":
                 query["layers"] = [f"{node.node_id}={self._size.shape.layers // 2}" for node in nodes]
             self._loaded = (form, [node.process.pid for node in nodes]), _plan(url, query)
-        bench.ready(need, self._loaded[1]["placement"])
-        return bench, self._loaded[1]
+        _, plan = self._loaded
+        check_undisturbed(plan["placement"], [bench.ready(need, plan["placement"])])
+        return bench, plan
 
 
 def _plan(url: str, query: dict[str, Any]) -> Any:

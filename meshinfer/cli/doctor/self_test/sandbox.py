@@ -45,7 +45,6 @@ class Sandbox:
             "HF_HOME": str(directory / "hub"),
             "HF_HUB_OFFLINE": "1",
             "PYTHONSAFEPATH": "1",  # the current directory may contain a file named mlx.py
-            "PYTHONFAULTHANDLER": "1",  # a crash in MLX then logs where it happened
             "TMPDIR": str(directory),  # killed processes leave their temporary files
         }
         self._processes: list[subprocess.Popen[str]] = []

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
+from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.doctor.finding import Finding
@@ -45,6 +46,16 @@ class Completion:
 
     request: Request
     tokens: tuple[int, ...]
+
+
+def check_undisturbed(placement: Mapping[str, Any], *seen: Sequence[Mapping[str, Any]]) -> None:
+    """Raise PeerLost unless each list of instances has only this placement, in one epoch.
+
+    The mesh repairs a crashed runner silently, and the tokens of a model that is no longer split would pass.
+    """
+    epochs = {(each["epoch"], each["placement"]["placement_id"]) for instances in seen for each in instances}
+    if not all(seen) or [placement_id for _, placement_id in epochs] != [placement["placement_id"]]:
+        raise PeerLost("a runner or an agent was lost, and the model was placed again")
 
 
 def judge_tokens(
