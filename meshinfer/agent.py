@@ -49,7 +49,14 @@ from meshinfer.models.versions import announced_versions, hear_of_versions
 from meshinfer.serving.machine.awake import stay_awake
 from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
-from meshinfer.serving.machine.gpu_nodes import FurtherNode, further_settings, keep_running, take_device, warn_of_unused
+from meshinfer.serving.machine.gpu_nodes import (
+    FurtherNode,
+    further_settings,
+    keep_running,
+    take_device,
+    wait_for_nodes,
+    warn_of_unused,
+)
 from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.speed_probe import node_probe
@@ -125,7 +132,7 @@ class Started:
     accelerator: str
     models: tuple[str, ...]
     further_gpus: tuple[str, ...] = ()
-    """This machine's other GPUs, whose nodes start now."""
+    """This machine's other GPUs, each of which has a node of its own."""
 
 
 async def run_agent(
@@ -265,6 +272,18 @@ async def run_agent(
                 )
                 if settings.stay_awake:
                     nursery.start_soon(stay_awake, partial(_is_working, serving, pieces, transfers), name="stay awake")
+                for number, share in enumerate(other_gpus, 1):
+                    nursery.start_soon(
+                        keep_running,
+                        further_settings(settings, name, port_of(transport.addresses()), share, number),
+                        FurtherNode(share.gpu, transport.node_id, settings.home),
+                        join_code,
+                        asked,
+                        name=str(share.gpu),
+                    )
+                if other_gpus:
+                    on_step("starting the other GPUs")
+                    await wait_for_nodes(len(other_gpus), transport.node_id, mesh.topology)
                 async with trio.open_nursery() as http:
                     close = trio.Event()
                     texts = TextProcesses()
@@ -282,15 +301,6 @@ async def run_agent(
                     gc.freeze()
                     nursery.start_soon(collect_when_calm, name="garbage")
                     show(api)
-                    for number, share in enumerate(other_gpus, 1):
-                        nursery.start_soon(
-                            keep_running,
-                            further_settings(settings, name, port_of(transport.addresses()), share, number),
-                            FurtherNode(share.gpu, transport.node_id, settings.home),
-                            join_code,
-                            asked,
-                            name=str(share.gpu),
-                        )
                     await trio.to_thread.run_sync(texts.prepare)
                     nursery.start_soon(
                         load_tokenizers_ahead,

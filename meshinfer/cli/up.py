@@ -551,7 +551,7 @@ def _show_started(started: Started, settings: Settings, *, as_json: bool) -> Non
     table.add_row(Text("API", style="dim"), f"{started.api_url}/v1")
     table.add_row(Text("Memory", style="dim"), f"{format_bytes(started.memory_usable_bytes)} on {started.accelerator}")
     for gpu in started.further_gpus:
-        table.add_row("", Text.assemble(f"and {gpu}", ("  starts as a further node", "dim")))
+        table.add_row("", Text.assemble(f"and {gpu}", ("  as a further node", "dim")))
     # Addresses that other machines can use, if there are any.
     addresses = [each for each in started.addresses if not each.startswith(("127.", "[::1]"))] or started.addresses
     is_local = all(each.startswith(("127.", "[::1]")) for each in addresses)

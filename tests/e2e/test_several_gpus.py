@@ -74,6 +74,7 @@ def linked_nodes(running: RunningAgent, count: int) -> dict[str, Any]:
 def test_each_chosen_gpu_is_a_node_with_its_own_memory(tmp_path: Path) -> None:
     gpus = [gpu_line(0), gpu_line(1, 1000), gpu_line(2, 2000)]
     with machine(tmp_path, gpus, "--gpus", "2,1,2", "--set", "spare_runner=false") as running:
+        assert len(get(running.url, "/topology")["nodes"]) == 2, "the first request finds all GPUs"
         nodes = linked_nodes(running, 2)
 
     assert gpu_uuid(2) in nodes["box"]["accelerator"]

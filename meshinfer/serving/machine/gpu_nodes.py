@@ -27,8 +27,10 @@ import trio
 from meshinfer.base import nvidia
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
+from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 
@@ -40,6 +42,8 @@ LEAST_SHARE_BYTES = GIB
 """A smaller rest of a fixed `--memory` gets no GPU: a runner's CUDA context would take half of it."""
 RESTART_SECONDS = (1.0, 300.0)
 """The first and the longest pause before a further node that has failed starts again. The pause doubles each time."""
+JOIN_SECONDS = 30.0
+"""How long the main node waits for the others before it serves. Raising it delays the start of a machine with a broken GPU."""
 END_SECONDS = 60.0
 """For a further node to leave, which has its own limit of 48 s. Then it is killed."""
 
@@ -169,6 +173,12 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
         with trio.move_on_after(pause):
             await leaving.wait()
         pause = min(2 * pause, longest)
+
+
+async def wait_for_nodes(count: int, main_node_id: NodeId, topology: Callable[[], Topology]) -> None:
+    """Wait until the further nodes have joined, so that the first request is planned with all GPUs."""
+    with trio.move_on_after(JOIN_SECONDS):
+        await wait_until(lambda: sum(node.main_node_id == main_node_id for node in topology().nodes) >= count, 0.1)
 
 
 async def _run(name: str, order: bytes, environment: dict[str, str], leaving: trio.Event) -> int | None:
