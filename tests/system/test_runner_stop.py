@@ -37,8 +37,10 @@ async def test_last_errors_of_a_crashed_runner_are_logged(caplog: pytest.LogCapt
         )
     runner = RunnerProcess(process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)))
 
+    async def ignore(_message: object) -> None: ...
+
     with caplog.at_level(logging.INFO):
-        await runner.listen(lambda _: trio.lowlevel.checkpoint())
+        await runner.listen(ignore)
 
     assert "ended with status -15\n[METAL] Command buffer execution failed" in caplog.text
 

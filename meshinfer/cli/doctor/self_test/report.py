@@ -24,7 +24,7 @@ _MARKS = {"good": "ok", "notice": "warning", "bad": "FAILED"}
 _SECRET_VARIABLE = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|KEY|JOIN_CODE|PROXY|ENDPOINT", re.IGNORECASE)
 _LEAST_SECRET_CHARACTERS = 6
 """Shorter values of such variables are switches, as in TOKENIZERS_PARALLELISM=false."""
-_COMMON_NAMES = frozenset({"root", "runner", "user", "localhost", "local"})
+_COMMON_NAMES = frozenset({"root", "runner", "user", "localhost", "local", "meshinfer"})
 """They identify nobody, and logs use them as words."""
 _PATTERNS = {
     r"(?<=://)[^\s/]*@": "<secret>@",
