@@ -39,13 +39,16 @@ class GpuSteps:
     """
 
     def __init__(self, stage: Stage, *, has_results: bool, is_rank: bool) -> None:
-        self._stage, self._has_results = stage, has_results
+        self._stage, self._has_results, self._is_rank = stage, has_results, is_rank
         if not is_rank:
             stage.allow_early_submission()
 
     def submit(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Cache) -> Any:
         """Submit a step. Returns its results as `Stepper.run` does; if there are none, only when the step has finished."""
         stage = self._stage
+        may_be_followed = control.samples and stage.is_first and stage.is_last and not self._is_rank
+        if may_be_followed:  # those that no layer reads would stay lazy; otherwise this computes nothing
+            mx.eval(_keys_and_values(cache))
         with without_needless_masks(cache, min(position for _, position, _ in control.rows)):
             outputs: Any = stage(tokens, carried, cache, submits_early=control.samples)
         if not self._has_results or (stage.is_last and not control.samples):
@@ -55,7 +58,7 @@ class GpuSteps:
             outputs = tuple(mx.contiguous(array) for array in outputs)  # so that reading their bytes computes nothing
         else:
             outputs = outputs[0] if control.has_guesses else outputs[:, -1, :]
-        mx.async_eval(outputs, stage.state_arrays(cache))
+        mx.async_eval(outputs, self._other_state(cache) if may_be_followed else stage.state_arrays(cache))
         return outputs
 
     def submit_ahead(self, control: StepControl, tokens: mx.array, entry: Entry) -> None:
@@ -64,8 +67,22 @@ class GpuSteps:
         with without_needless_masks(cache, min(position for _, position, _ in control.rows) + 1):
             outputs: Any = self._stage(tokens[:, None], (), cache)
         logits = outputs[:, -1, :]
-        mx.async_eval(logits, self._stage.state_arrays(cache))
+        mx.async_eval(logits, self._other_state(cache))
         entry.ahead = StepAhead(before, tokens, logits, list(range(entry.rows)))
+
+    def _other_state(self, cache: Cache) -> list[mx.array]:
+        """The arrays of `cache` except keys and values, which attention evaluates.
+
+        A GPU holds what was submitted by name until the whole step has finished. A step behind it would then copy keys and
+        values instead of writing into them.
+        """
+        large = {id(array) for array in _keys_and_values(cache)}
+        return [array for array in self._stage.state_arrays(cache) if id(array) not in large]
+
+
+def _keys_and_values(cache: Cache) -> list[mx.array]:
+    parts = (part for own in cache for part in parts_of(own))
+    return [array for part in parts for name in ("keys", "values") if (array := getattr(part, name, None)) is not None]
 
 
 @contextmanager

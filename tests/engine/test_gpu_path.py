@@ -7,19 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
 import pytest
-from gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu
+from every_model import SKIPPED, model_types, write_weights
+from gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu, path
 from resume_kit import sharp_model, wanted
 from tiny_models import CONFIGS, VOCABULARY, make_model
 
+from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.graph import LazyGraph
+from meshinfer.engine.loader import LoadedSeat, load_seat
 from meshinfer.engine.prompt_lookup import PromptLookup
-from meshinfer.engine.structure import Structure
+from meshinfer.engine.session_caches import SessionTable
+from meshinfer.engine.stepping import Stepper
+from meshinfer.engine.structure import Structure, arrays_in
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.wire.records import CancelSession, OpenSession, Sampling, SessionFailed
+from meshinfer.wire.steps import CacheOperation, StepControl
 
 GREEDY = Sampling(seed=0, temperature=0)
 SEEDED = Sampling(seed=7, temperature=0.9, top_p=0.95, top_k=40)
@@ -171,6 +178,15 @@ def test_no_step_is_computed_twice_when_sessions_join_and_stop(monkeypatch: pyte
     assert log.passes == instance.steppers[0]._steps
 
 
+def test_keys_and_values_are_not_submitted_by_name(monkeypatch: pytest.MonkeyPatch):
+    """Metal would hold them until the step has finished, so that the next one would copy them."""
+    instance, ranks, submit = Instance("llama", [True]), set[int](), mx.async_eval
+    monkeypatch.setattr(mx, "async_eval", lambda *t: ranks.update(array.ndim for array in arrays_in(t)) or submit(*t))
+    instance.run(request(1, 5, 4))
+    assert max(ranks) == 3
+
+
+@on_a_cpu
 def test_step_ahead_writes_into_the_kv_cache_instead_of_a_copy():
     instance, record = Instance("llama", [True]), request(1, 5, 40)
     instance.open(record)
@@ -271,6 +287,43 @@ def test_row_whose_logits_are_not_numbers_fails_alone():
     bad = replace(bad, sampling=replace(GREEDY, logit_bias=((unused, 100.0),)))
     assert instance.run(good, bad) == [answer, [unused]]
     assert [record.session_id for record in instance.records if isinstance(record, SessionFailed)] == [bad.session_id]
+
+
+def logits_of_steps(seat: LoadedSeat, *, gpu: bool) -> mx.array:
+    """Of a prompt and six decode steps. On the GPU path each is submitted ahead, every second one with a wrong token."""
+    with path(gpu=gpu):
+        stepper = Stepper(seat, max_rows=1, max_tokens=16, context_tokens=64)
+    operations = (CacheOperation("new", 1), CacheOperation("merge", 2, (1,)))
+    stepper.run(StepControl(operations, 2, ((1, 0, 5),)), mx.array([[1, 2, 3, 4, 5]]))
+    stepper.run(StepControl((), 2, ((1, 5, 3),)), mx.array([[6, 7, 8]]))
+    logits = []
+    for position in range(8, 14):
+        control = StepControl((), 2, ((1, position, 1),), samples=True)
+        logits.append(stepper.run(control, mx.array([[position]])))
+        if gpu:
+            stepper.run_ahead(control, mx.array([position + 1 + position % 2]))
+    return mx.concatenate(logits)
+
+
+@on_a_cpu
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_every_model_type_takes_back_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(SessionTable, "make_room", lambda *_: True)
+    compared, different = 0, []
+    with compilation(on=False):
+        for name in sorted({*model_types()} - {*SKIPPED}):
+            try:
+                write_weights(tmp_path, name)
+                seat = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True)
+                expected = logits_of_steps(seat, gpu=False)
+            except (MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError):
+                continue  # it does not load (test_every_model.py)
+            compared += 1
+            if not mx.allclose(logits_of_steps(seat, gpu=True), expected, atol=1e-3, rtol=1e-3):
+                different.append(name)
+    assert not different
+    assert compared > 100
 
 
 # --- mixed meshes ---------------------------------------------------------------------------------
