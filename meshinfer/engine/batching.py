@@ -343,11 +343,16 @@ class MicroBatches:
         return self._passes
 
     def reduce_padding(self) -> bool:
-        """Give the longest sequence of the most padded micro-batch one of its own. False if nothing is padded."""
+        """Give the longest sequences of the most padded micro-batch one of their own. False if nothing is padded."""
         padded = max(self._micro_batches, key=lambda each: _padding(each.rows), default=None)
         if padded is None or not _padding(padded.rows):
             return False
-        self._move(max(padded.rows, key=lambda row: row.position), padded, None)
+        # All of that length: otherwise the padding would stay, and `regroup` would merge them again.
+        longest = max(row.position for row in padded.rows)
+        first, *others = (row for row in padded.rows if row.position == longest)
+        self._move(first, padded, None)
+        for row in others:
+            self._move(row, padded, self._micro_batches[-1])
         return True
 
     # --- caches ---------------------------------------------------------------------------------

@@ -204,3 +204,18 @@ def test_padding_takes_only_spare_memory():
     assert (batches.in_use, batches.padding_tokens) == (1, 100)
     assert batches.reduce_padding()
     assert (batches.in_use, batches.padding_tokens, batches.reduce_padding()) == (2, 0, False)
+
+
+def test_padding_stays_reduced_if_several_sessions_are_the_longest():
+    """Otherwise the first stage would split and merge them forever when the pool is full."""
+    spare = [100]
+    batches = MicroBatches(1, prompts_at_once=4, chunk_tokens=64, spare_tokens=lambda: spare[0])
+    for session, length in enumerate((21, 22, 22), 1):
+        batches.insert(session, [1] * length)
+        batches.prefill(session, 64)
+    batches.regroup()
+    assert (batches.in_use, batches.padding_tokens) == (1, 1)
+    spare[0] = 0
+    assert batches.reduce_padding()
+    batches.regroup()
+    assert (batches.ready(), batches.padding_tokens) == ([(1,), (2, 3)], 0)
