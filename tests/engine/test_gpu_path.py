@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import mlx.core as mx
+import numpy as np
 import pytest
 from every_model import SKIPPED, model_types, write_weights
 from gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu, path
@@ -18,6 +19,7 @@ from resume_kit import sharp_model, wanted
 from tiny_models import CONFIGS, VOCABULARY, make_model
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.cpu.captured_graph import has_captures
 from meshinfer.engine.graph import LazyGraph
 from meshinfer.engine.loader import LoadedSeat, load_seat
 from meshinfer.engine.prompt_lookup import PromptLookup
@@ -186,16 +188,18 @@ def test_keys_and_values_are_not_submitted_by_name(monkeypatch: pytest.MonkeyPat
     assert max(ranks) == 3
 
 
-@on_a_cpu
+@pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels: elsewhere it depends on timing")
 def test_step_ahead_writes_into_the_kv_cache_instead_of_a_copy():
     instance, record = Instance("llama", [True]), request(1, 5, 40)
     instance.open(record)
     instance.work(lambda: len(instance.tokens(record)) == 5)
-    mx.synchronize()
-    before = mx.get_active_memory()
-    mx.reset_peak_memory()
-    instance.work(lambda: len(instance.tokens(record)) == 15)
-    assert mx.get_peak_memory() - before < instance.steppers[0].caches.size_bytes / 2
+    (number,) = instance.steppers[0].caches.caches_by_session().values()
+    cache, addresses = instance.steppers[0].caches.batch(number).distinct[0], set[int]()
+    for count in range(6, 10):
+        instance.work(lambda count=count: len(instance.tokens(record)) == count)
+        mx.synchronize()
+        addresses.add(np.asarray(cache.keys).ctypes.data)
+    assert len(addresses) == 1
 
 
 def test_recurrent_states_are_not_doubled_without_reserved_memory(monkeypatch: pytest.MonkeyPatch):

@@ -22,7 +22,7 @@ from meshinfer.engine.cpu.captured_graph import has_captures
 from meshinfer.engine.describe import describe_model
 from meshinfer.engine.loader import parameters_of
 from meshinfer.engine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
-from meshinfer.engine.platform import Platform, prepare_process
+from meshinfer.engine.platform import Platform, prepare_process, uses_gpu_path
 from meshinfer.engine.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import is_plausible
@@ -80,7 +80,7 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
     assert speed.pass_bytes_per_second == pytest.approx(unpack)
 
 
-@pytest.mark.skipif(not has_captures(), reason="needs the CPU kernels")
+@pytest.mark.skipif(not has_captures() or uses_gpu_path(), reason="needs the CPU kernels and the CPU path")
 @pytest.mark.parametrize("kind", ["bfloat16", "q4g64", "q4_k"])
 def test_measured_steps_are_captured_as_in_a_seat(kind: str) -> None:
     stage = _stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
