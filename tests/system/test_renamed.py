@@ -1,4 +1,4 @@
-"""Programs written against the first release: every public name of it can be imported."""
+"""Programs written against a release: every public name of it can be imported. `scripts/public_names.py` records them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-MEMBERS = Path(__file__).parent / "data" / "members_of_first_release.txt"
-NAMES = Path(__file__).parent / "data" / "names_of_first_release.txt"
+DATA = Path(__file__).parent / "data"
+RELEASES = sorted(path.name.split("_")[2] for path in DATA.glob("names_of_*_release.txt"))
 IMPORT_ALL = """
 import importlib, json, sys
 missing = []
@@ -44,7 +44,7 @@ for line in open(sys.argv[1]):
         name = ".".join([owner.__name__, *(part for part in rest if part != "__init__")])
         present |= {*RENAMED_MEMBERS.get(f"{owner.__module__.removeprefix('meshinfer.')}:{name}", ())}
     else:
-        present = {*dir(owner)}.union(*(getattr(base, "__annotations__", ()) for base in owner.__mro__))
+        present = {*dir(owner)}.union(*({*vars(base), *inspect.get_annotations(base)} for base in owner.__mro__))
     missing += [f"{target} {name}" for name in wanted.split() if name not in present]
 print(json.dumps(missing))
 """
@@ -67,13 +67,15 @@ def run(code: str, *arguments: str) -> str:
     return subprocess.run([sys.executable, "-c", code, *arguments], check=True, capture_output=True, text=True).stdout
 
 
-def test_every_public_name_of_the_first_release_can_be_imported() -> None:
-    assert json.loads(run(IMPORT_ALL, str(NAMES))) == []
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_public_name_of_a_release_can_be_imported(release: str) -> None:
+    assert json.loads(run(IMPORT_ALL, str(DATA / f"names_of_{release}_release.txt"))) == []
 
 
-def test_every_argument_and_attribute_of_the_first_release_is_accepted() -> None:
-    missing = json.loads(run(FIND_MEMBERS, str(MEMBERS)))
-    assert {each for each in missing if not each.startswith(REPLACED)} == CHANGED
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_argument_and_attribute_of_a_release_is_accepted(release: str) -> None:
+    missing = json.loads(run(FIND_MEMBERS, str(DATA / f"members_of_{release}_release.txt")))
+    assert {each for each in missing if not each.startswith(REPLACED)} == (CHANGED if release == "first" else set())
 
 
 def test_an_old_name_is_the_same_class_as_the_new_one() -> None:

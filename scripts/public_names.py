@@ -1,0 +1,78 @@
+"""Records the public names of a release, which tests/system/test_renamed.py then demands of all later code.
+
+    python scripts/public_names.py CHECKOUT third        # writes {names,members}_of_third_release.txt
+
+Public is whatever a module defines without a leading underscore, with the attributes of classes and the arguments of functions.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import importlib
+import inspect
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+DATA = Path(__file__).parents[1] / "tests" / "system" / "data"
+
+
+def main() -> None:
+    """Import each module of the checkout, and write both lists."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("ordinal")
+    given = parser.parse_args()
+    sys.path.insert(0, str(given.checkout))
+    names: list[str] = []
+    members: list[str] = []
+    for file in sorted((given.checkout / "meshinfer").rglob("*.py")):
+        parts = [part for part in file.relative_to(given.checkout).with_suffix("").parts if part != "__init__"]
+        if any(part.startswith("_") for part in parts):
+            continue
+        module = importlib.import_module(".".join(parts))
+        defined = sorted(_defined(ast.parse(file.read_bytes()).body))
+        names.append(f"{module.__name__}: {' '.join(defined)}".strip())
+        for name in defined:
+            thing = getattr(module, name)
+            if getattr(thing, "__module__", "") == module.__name__ and getattr(thing, "__name__", "") == name:
+                members += _members(f"{module.__name__}:{name}", thing)
+    for kind, lines in (("names", names), ("members", members)):
+        (DATA / f"{kind}_of_{given.ordinal}_release.txt").write_text("\n".join(lines) + "\n")
+
+
+def _defined(statements: list[Any]) -> set[str]:
+    found: set[str] = set()
+    for statement in statements:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            found.add(statement.name)
+        elif isinstance(statement, ast.Assign | ast.AnnAssign):
+            names = [node for node in ast.walk(statement) if isinstance(node, ast.Name)]
+            first = statement.value.col_offset if statement.value else sys.maxsize  # leaves out comprehensions
+            found |= {
+                name.id
+                for name in names
+                if isinstance(name.ctx, ast.Store) and name.lineno == statement.lineno and name.col_offset < first
+            }
+    return {name for name in found if not name.startswith("_")}
+
+
+def _members(target: str, thing: Any) -> Iterator[str]:
+    if inspect.isclass(thing):
+        own = [name for name in {**inspect.get_annotations(thing), **vars(thing)} if not name.startswith("_")]
+        if own:
+            yield f"{target} {' '.join(own)}"
+        for name in ["__init__", *own]:
+            if inspect.isroutine(vars(thing).get(name)):
+                yield from _members(f"{target}.{name}", getattr(thing, name))
+    elif inspect.isfunction(thing) or inspect.ismethod(thing):
+        parameters = inspect.signature(thing).parameters.values()
+        named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
+        if arguments := [one.name for one in named if one.name != "self" and not one.name.startswith("_")]:
+            yield f"{target}({' '.join(arguments)})"
+
+
+if __name__ == "__main__":
+    main()
