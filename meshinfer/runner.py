@@ -234,7 +234,7 @@ def _work(
     log.info("seat %d computes on %s, %s", load.seat_index, platform.accelerator, platform.blas)
     progress.timer = platform.timer
     from meshinfer.engine.loader import load_seat  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.memory import bound_freed_buffers, read_memory, wire_weights  # noqa: PLC0415
+    from meshinfer.engine.memory import bound_freed_buffers, bound_queued_work, read_memory, wire_weights  # noqa: PLC0415
     from meshinfer.engine.stepping import Stepper  # noqa: PLC0415
     from meshinfer.pipeline.first_stage import max_step_tokens  # noqa: PLC0415
     from meshinfer.pipeline.seat_loop import SeatLoop  # noqa: PLC0415
@@ -281,6 +281,8 @@ def _work(
     if end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
+        if load.working_bytes and not platform.computes_float32:
+            bound_queued_work(memory.active + load.working_bytes)
         rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
         before = load.placement
         load = replace(
@@ -289,6 +291,7 @@ def _work(
             placement=rebind.placement,
             seat_index=rebind.seat_index,
             in_flight=rebind.in_flight,
+            working_bytes=rebind.working_bytes,
         )
         load.placement.validate()
         after = load.placement

@@ -61,6 +61,15 @@ def bound_freed_buffers(limit_bytes: int) -> None:
     mx.set_cache_limit(limit_bytes)
 
 
+def bound_queued_work(limit_bytes: int) -> None:
+    """Above this much memory, let MLX release freed buffers and wait for the GPU before it queues more work.
+
+    It would otherwise queue ten command buffers, which hold the temporary arrays of several layers of a prefill. The planner
+    counts those of one. No allocation fails because of this limit.
+    """
+    mx.set_memory_limit(limit_bytes)
+
+
 def wire_weights(weight_bytes: int | None = None) -> None:
     """On a Mac, keep all live arrays resident, and none that are made later. MESHINFER_WIRED_MEMORY=off prevents it.
 

@@ -52,6 +52,8 @@ class LoadSeat:
     """For the first stage. None: one step of each kind for each stage."""
     draft_path: Annotated[str, sized(0, 4096)] = ""
     """For the first stage: the directory of the draft model. Empty: none."""
+    working_bytes: Annotated[int, at_least(0)] = 0
+    """Memory that the planner has counted for the KV pool and a prefill together. 0: not known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,8 @@ class Rebind:
     placement: Placement
     seat_index: Annotated[int, between(0, 255)]
     in_flight: StepsInFlight | None = None
+    working_bytes: Annotated[int, at_least(0)] = 0
+    """See `LoadSeat`."""
 
 
 @dataclass(frozen=True, slots=True)

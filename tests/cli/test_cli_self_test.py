@@ -71,11 +71,13 @@ def test_a_repair_does_not_hide_a_crashed_runner():
         ("cpu", 800, 1200, "bad"),
         ("cpu", 0, 100, "bad"),
         ("metal", 800, 1000, "good"),
-        ("metal", 1200, 100, "bad"),
-        ("metal", 800, 1200, "bad"),
+        ("metal", 1600, 100, "bad"),
+        ("metal", 800, 1600, "bad"),
+        ("metal", 800, 1200, "notice"),
         ("metal", 950, 1000, "notice"),
         ("cuda", 800, 3000, "good"),
-        ("cuda", 950, 100, "bad"),
+        ("cuda", 950, 100, "notice"),
+        ("cuda", 1350, 100, "bad"),
     ],
 )
 def test_the_peak_on_the_device_must_keep_the_promise(device, arrays, process, state):

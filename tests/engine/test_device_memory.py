@@ -153,6 +153,39 @@ def test_a_runner_reports_a_failed_allocation_in_a_step(tmp_path: Path, monkeypa
         runner.close()
 
 
+RUNNER_ON_A_GPU = """
+import dataclasses, pathlib
+from meshinfer import runner
+platform = dataclasses.replace(runner.prepare_process(only_models=True), computes_float32=False)
+runner.prepare_process = lambda **_: platform
+import mlx.core as mx
+def record(limit):
+    pathlib.Path(LIMIT_FILE).write_text(str(limit))
+    raise RuntimeError("recorded")
+mx.set_memory_limit = record
+runner.main()
+"""
+
+
+def test_a_gpu_queues_no_more_work_than_the_plan_has_memory_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model, start = write_tiny_llama(tmp_path / "tiny"), subprocess.Popen
+    code = RUNNER_ON_A_GPU.replace("LIMIT_FILE", repr(str(tmp_path / "limit")))
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess, "Popen", lambda words, **more: start([words[0], "-c", code, *words[3:]], **more))
+        runner = RunnerUnderTest()
+    try:
+        placement = Placement(
+            ModelId("tiny"), "digest", LAYERS, "pipeline", "libp2p", 256, 4, (Seat(NodeId("a"), 0, LAYERS),)
+        )
+        runner.send(LoadSeat(str(model), INSTANCE, EPOCH, placement, 0, "127.0.0.1", 16, 0, working_bytes=5 * MIB))
+        assert "recorded" in runner.wait_for(RunnerFailed).what
+        assert int((tmp_path / "limit").read_text()) == runner.wait_for(Loaded).active_bytes + 5 * MIB
+    finally:
+        runner.close()
+
+
 def test_a_failed_read_is_still_a_damaged_model(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mx, "eval", failing(RuntimeError("[read] Unable to read 4096 bytes from file.")))
     with pytest.raises(CorruptModel):

@@ -159,3 +159,12 @@ async def test_seat_loaded_ahead_again_is_not_affected_by_the_end_of_the_last_on
 def with_seats(placement: Placement, nodes: dict[int, NodeId]) -> Placement:
     seats = [replace(seat, node_id=nodes.get(index, seat.node_id)) for index, seat in enumerate(placement.seats)]
     return replace(placement, seats=tuple(seats))
+
+
+async def test_a_runner_is_told_its_working_memory(autojump_clock: Clock) -> None:
+    async with three_of(4) as cluster:
+        await cluster.ask(cluster.nodes[3], cluster.request((1,), 3))
+        (instance,) = cluster.nodes[0].instances()
+        (runner,) = cluster.fabric.runners_of(instance.placement.seats[INDEX].node_id)
+        assert runner.seat is not None
+        assert runner.seat.working_bytes >= runner.seat.prefill_bytes > 0  # the simulated model has no KV cache

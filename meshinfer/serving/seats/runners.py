@@ -24,7 +24,7 @@ import trio
 from meshinfer.base.errors import MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.planning.memory import activation_bytes, fuses_attention
+from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
@@ -234,6 +234,7 @@ class SeatRunners:
             prefill_bytes=activation_bytes(card, *terms) if card else 0,
             in_flight=self._in_flight(held),
             draft_path=str(draft_path or ""),
+            working_bytes=self._working_bytes(held),
         )
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
@@ -305,7 +306,8 @@ class SeatRunners:
             held.key, held.placement = effect.key, effect.placement
             held.connecting.cancel()
             connecting = held.connecting = trio.CancelScope()
-            seat = Rebind(effect.key.epoch, effect.placement, effect.key.seat_index, self._in_flight(held))
+            key = effect.key
+            seat = Rebind(key.epoch, effect.placement, key.seat_index, self._in_flight(held), self._working_bytes(held))
             await held.runner.send(seat)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             why = "the runner that held its layers has ended"
@@ -314,6 +316,13 @@ class SeatRunners:
         log.info("seat %s: takes over the runner and the layers of epoch %d", effect.key, effect.old.epoch)
         if self._nursery is not None:
             self._nursery.start_soon(self._connect, connecting, effect.key, effect.placement, held.runner)
+
+    def _working_bytes(self, held: HeldRunner) -> int:
+        if held.card is None:
+            return 0
+        own, chunk_tokens = self._this_node.own_card(), self._this_node.settings.prefill_chunk_tokens
+        need = seat_memory(held.card, held.placement, held.key.seat_index, own, chunk_tokens)
+        return need.cache_bytes + need.activation_bytes
 
     def _in_flight(self, held: HeldRunner) -> StepsInFlight | None:
         """The planner's numbers of steps; None if this is not the first stage, or a node is unknown here."""

@@ -23,6 +23,8 @@ TIE_IN_FLOAT32 = 1 / 32
 """The CPU kernels round the inputs of products to 16-bit integers."""
 MEMORY_EXCESS = 0.1
 """A node keeps this share of its memory in reserve, so a peak may exceed its promise by as much."""
+MEMORY_EXCESS_ON_GPU = 0.5
+"""Up to here an excess is only a notice, because a runner's own memory on a GPU is an estimate."""
 SLOW_SHARE = 0.75
 """Below this share of mlx-lm's speed there is a warning."""
 PREDICTION_FACTOR = 2.0
@@ -123,7 +125,9 @@ def judge_memory(runner: RunnerMemory, device: Literal["cpu", "metal", "cuda"]) 
     if device == "cuda":  # the promise is of device memory; the CUDA context is taken to need the rest of it
         peak = runner.peak_arrays + runner.promised - runner.promised_arrays
     if peak > runner.promised * (1 + MEMORY_EXCESS):
-        return Finding("memory", f"{text}; {peak / runner.promised - 1:.0%} above the promise", state="bad")
+        excess = peak / runner.promised - 1
+        state = "notice" if device != "cpu" and excess <= MEMORY_EXCESS_ON_GPU else "bad"
+        return Finding("memory", f"{text}; {excess:.0%} above the promise", state=state)
     if device != "cpu" and runner.peak_arrays > runner.promised_arrays * (1 + MEMORY_EXCESS):
         return Finding("memory", f"{text}; the arrays exceed their share", state="notice")
     return Finding("memory", text)
