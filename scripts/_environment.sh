@@ -184,6 +184,12 @@ _install() {
     fi
 }
 
+# A GPU that fails must not end the installation: the agent then takes the CPU, and says why.
+_prepare_engine() {
+    "$PYTHON" -P -c 'import meshinfer.transport.libp2p' || return 1
+    "$PYTHON" -P -m meshinfer.runner accelerator || CUDA_VISIBLE_DEVICES='' "$PYTHON" -P -m meshinfer.runner accelerator
+}
+
 # usage: environment runtime|dev   →   PYTHON is the environment's interpreter
 environment() {
     root=$(CDPATH='' cd -- "$(dirname -- "$0")/.." && pwd -P)
@@ -221,8 +227,7 @@ environment() {
     if [ "$1" = dev ]; then _prepare_browser; fi
     # Compiles the CPU kernels, once; what computes here is told by `meshinfer up`.
     say "Preparing the engine (the first time takes half a minute)"
-    if ! { "$PYTHON" -P -m meshinfer.runner accelerator && "$PYTHON" -P -c 'import meshinfer.transport.libp2p'; } \
-        >"$log" 2>&1; then
+    if ! _prepare_engine >"$log" 2>&1; then
         tail -n 20 "$log" >&2
         return 1
     fi

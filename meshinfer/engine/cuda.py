@@ -116,7 +116,10 @@ def _install(*arguments: str) -> None:
     environment = {name: value for name, value in os.environ.items() if name not in elsewhere} | {"PIP_USER": "0"}
     command = [*installer, "--only-binary=:all:", *arguments]
     try:
-        done = subprocess.run(command, env=environment, capture_output=True, timeout=INSTALL_SECONDS, check=False)
+        # The installer's progress goes to standard error, since an engine job prints its result on standard output.
+        done = subprocess.run(
+            command, env=environment, stdout=2, stderr=subprocess.PIPE, timeout=INSTALL_SECONDS, check=False
+        )
     except subprocess.TimeoutExpired as error:
         raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
     if done.returncode != 0:

@@ -73,3 +73,10 @@ def test_a_gpu_is_prepared_and_a_failure_there_leaves_the_cpu(machine: Machine) 
     installed = machine.run(machine.checkout / "scripts" / "install")
     assert installed.returncode == 0
     assert "-m meshinfer.engine.cuda\nGoing on with the CPU." in installed.stderr
+
+
+def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: Machine) -> None:
+    machine.python.write_text('#!/bin/sh\necho "$*" >&2\n')
+    installed = machine.run("env", "CUDA_VISIBLE_DEVICES=", machine.checkout / "scripts" / "install")
+    assert installed.returncode == 0
+    assert "cuda" not in installed.stderr
