@@ -28,6 +28,7 @@ jobs:
   macos:
     name: macOS, quick tests and self-test
     runs-on: macos-15
+    continue-on-error: ${{ github.ref_type == 'tag' }} # an untried platform blocks no release
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5

@@ -73,11 +73,11 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
 
 def _has_lost_the_lan(home: Path, url: str) -> bool:
     """Whether an idle background agent would get the local network by a restart from this terminal."""
+    if sys.platform != "darwin" or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
+        return False
     from meshinfer.mesh.lan_access import refused_multicast
     from meshinfer.transport.addresses import lan_interfaces
 
-    if sys.platform != "darwin" or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
-        return False
     return refused_multicast(lan_interfaces()) == "none" and not is_busy(home)
 
 

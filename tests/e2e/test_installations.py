@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from mesh import FRANCE
 
 from meshinfer.transport.home_lock import api_of
 
@@ -46,7 +47,7 @@ def test_an_installation_answers_and_shows_the_page(tmp_path: Path, model_store:
         return run(programs / "meshinfer", *arguments, cwd=tmp_path, MESHINFER_HOME=str(home))
 
     try:
-        assert "Paris" in meshinfer("run", "smollm2-135m", "What is the capital of France?", "--temperature", "0")
+        assert "Paris" in meshinfer("run", "smollm2-135m", FRANCE, "--temperature", "0")
         with httpx.Client(base_url=str(api_of(home)), headers={"accept": "text/html"}, trust_env=False) as client:
             assert "main.js" in client.get("/").raise_for_status().text
             for library in ("preact.js", "hooks.js", "htm.js", "marked.js", "temml.js", "highlight.js"):

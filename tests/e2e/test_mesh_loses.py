@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from command import meshinfer
-from mesh import FRANCE, LocalMesh, RunningAnswer, ask, get, instances, local_mesh, memory_for_two, wait_until
+from mesh import FRANCE, IS_EXACT, LocalMesh, RunningAnswer, ask, get, instances, local_mesh, memory_for_two, wait_until
 
 from meshinfer.testing.machine_faults import kill_for_memory, kills_for_memory_work
 
@@ -73,7 +73,12 @@ def test_answer_survives_a_suspended_node_and_the_node_returns(mesh: LocalMesh, 
 
 def test_answer_survives_a_killed_node_and_the_node_returns(mesh: LocalMesh, story: str) -> None:
     origin, victim, running_answer = lose(mesh, signal.SIGKILL)
-    assert running_answer.answer() == story
+    answer = running_answer.answer()
+    if IS_EXACT:
+        assert answer == story
+    else:  # the first near tie is at token 18
+        assert answer[:40] == story[:40]
+        assert len(answer) > len(story) / 2
     placed = instances(mesh.url(origin))[0]
     assert all(seat["node_id"] != mesh.node_id(victim) for seat in placed["seats"])
     before = mesh.node_id(victim)
