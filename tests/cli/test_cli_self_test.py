@@ -19,9 +19,9 @@ from meshinfer.cli.doctor.self_test import parts
 from meshinfer.cli.doctor.self_test.report import LOG_LINES, make_report, private_texts
 from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import (
-    Completion,
     Request,
     RunnerMemory,
+    SampledTokens,
     check_undisturbed,
     judge_memory,
     judge_speed,
@@ -29,7 +29,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
 )
 
 REQUEST = Request("greedy", (9,), 3)
-WHOLE, OTHER = Completion(REQUEST, (1, 2, 3)), Completion(REQUEST, (1, 5, 6))
+WHOLE, OTHER = SampledTokens(REQUEST, (1, 2, 3)), SampledTokens(REQUEST, (1, 5, 6))
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ WHOLE, OTHER = Completion(REQUEST, (1, 2, 3)), Completion(REQUEST, (1, 5, 6))
         (OTHER, [0, 0.1, 4], "bad", "first token 3"),  # a near tie excuses no later token
         (WHOLE, [0, 0, 4], "bad", "first token 3"),  # split and unsplit are wrong alike
         (OTHER, [0, math.nan, 0], "bad", "first token 2"),
-        (Completion(REQUEST, (1, 2)), [0, 0], "bad", "2 tokens instead of 3"),
+        (SampledTokens(REQUEST, (1, 2)), [0, 0], "bad", "2 tokens instead of 3"),
         (WHOLE, None, "good", "the same as unsplit"),
         (OTHER, None, "notice", "differ from the unsplit ones"),
     ],

@@ -36,7 +36,7 @@ from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 
 log = logging.getLogger(__name__)
 
-Answer = TypeVar("Answer")
+Facts = TypeVar("Facts")
 
 LEAST_SHARE_BYTES = GIB
 """A smaller rest of a fixed `--memory` gets no GPU: a runner's CUDA context would take half of it."""
@@ -84,10 +84,10 @@ def gpu_shares(gpus: Sequence[nvidia.Gpu], settings: Settings) -> list[GpuShare]
 
 async def take_device(
     settings: Settings,
-    ask_engine: Callable[[Settings], Awaitable[Answer]],
+    ask_engine: Callable[[Settings], Awaitable[Facts]],
     tell: Callable[[nvidia.UnusedGpu], None],
     further: FurtherNode | None = None,
-) -> tuple[Settings, Answer, list[GpuShare]]:
+) -> tuple[Settings, Facts, list[GpuShare]]:
     """Choose the device of all engine processes that this process starts: the first GPU that works, or the CPU.
 
     Args:
@@ -103,7 +103,7 @@ async def take_device(
         MeshinferError: the engine does not work on the CPU either, or not on the GPU of a further node.
     """
 
-    async def ask_on(device: str, own: Settings) -> Answer:
+    async def ask_on(device: str, own: Settings) -> Facts:
         os.environ[nvidia.DEVICE_VARIABLE] = device
         return await ask_engine(own)
 

@@ -40,14 +40,14 @@ from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Measured
 from meshinfer.cli.doctor import machine
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.doctor.self_test.report import Report, make_report, private_texts
+from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report, private_texts
 from meshinfer.cli.doctor.self_test.sandbox import Sandbox, kill, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import (
     TIE_IN_16_BITS,
     TIE_IN_FLOAT32,
-    Completion,
     Request,
     RunnerMemory,
+    SampledTokens,
     check_undisturbed,
     judge_memory,
     judge_speed,
@@ -94,7 +94,7 @@ def size_for(device: dict[str, Any], free_bytes: int) -> Size:
     return Size(LlamaShape(4, 256, 512, 4, 2, 2048), 256, 32)  # MLX's own CPU operations are slow
 
 
-def run_self_test(tell: Callable[[str], None], gpus: Sequence[str] = (), secrets: Sequence[str] = ()) -> Report:
+def run_self_test(tell: Callable[[str], None], gpus: Sequence[str] = (), secrets: Sequence[str] = ()) -> SelfTestReport:
     """Run all parts.
 
     Args:
@@ -125,8 +125,8 @@ class SelfTest:
         """The form of the loaded model with the process ids of its agents, and its preview."""
         self._speed: Measured | None = None
         self._mlx_lm_speed: dict[str, Summary] = {}
-        self._completions: dict[str, list[Completion]] = {}
-        self._margins: dict[Completion, list[float]] = {}
+        self._completions: dict[str, list[SampledTokens]] = {}
+        self._margins: dict[SampledTokens, list[float]] = {}
         self._memory: list[tuple[str, RunnerMemory]] = []
         self._failover_pause: float | None = None
 
@@ -350,7 +350,7 @@ def _plan(url: str, query: dict[str, Any]) -> Any:
         time.sleep(_POLL_SECONDS)
 
 
-def _complete(url: str, request: Request, on_token: Callable[[], None] = lambda: None) -> Completion:
+def _complete(url: str, request: Request, on_token: Callable[[], None] = lambda: None) -> SampledTokens:
     sampling = {"temperature": 0} if request.seed is None else {"temperature": 1, "seed": request.seed}
     body = {"model": MODEL, "prompt": request.prompt, "max_tokens": request.count, "stream": True, **sampling}
     text = ""
@@ -365,7 +365,7 @@ def _complete(url: str, request: Request, on_token: Callable[[], None] = lambda:
                     raise error_of(event, response.status_code)
                 text += event["choices"][0]["text"]
                 on_token()
-    return Completion(request, tuple(token_ids(text)))
+    return SampledTokens(request, tuple(token_ids(text)))
 
 
 def _machine() -> dict[str, str]:

@@ -39,7 +39,7 @@ _ADDRESS = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SelfTestReport:
     """The result of a self-test. `--json` prints these fields."""
 
     passed: bool
@@ -61,7 +61,7 @@ class Report:
 
 def make_report(
     machine: Mapping[str, str], findings: Sequence[Finding], logs: Mapping[str, str], private: Mapping[str, str]
-) -> Report:
+) -> SelfTestReport:
     """A report in which each key of `private` is replaced by its value, and which has no addresses."""
 
     def public(text: str) -> str:
@@ -70,7 +70,7 @@ def make_report(
     def end_of(log: str) -> str:  # cut afterwards, because half a secret would not be recognised
         return "\n".join(line[:_LINE_CHARACTERS] for line in public(log).splitlines()[-LOG_LINES:])
 
-    return Report(
+    return SelfTestReport(
         passed=all(each.state != "bad" for each in findings),
         machine={name: public(value) for name, value in machine.items()},
         findings=[replace(each, text=" ".join(public(each.text).split())[:_LINE_CHARACTERS]) for each in findings],

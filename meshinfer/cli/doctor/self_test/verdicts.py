@@ -43,7 +43,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Completion:
+class SampledTokens:
     """The tokens that a request got."""
 
     request: Request
@@ -62,9 +62,9 @@ def check_undisturbed(placement: Mapping[str, Any], *seen: Sequence[Mapping[str,
 
 def judge_tokens(
     about: str,
-    completions: Sequence[Completion],
-    unsplit: Sequence[Completion],
-    margins: Mapping[Completion, Sequence[float]],
+    completions: Sequence[SampledTokens],
+    unsplit: Sequence[SampledTokens],
+    margins: Mapping[SampledTokens, Sequence[float]],
     tie: float,
 ) -> Finding:
     """Compare completions with mlx-lm's choices, and with the `unsplit` ones. Either is empty if it is not known."""
