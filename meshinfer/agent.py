@@ -24,10 +24,10 @@ from typing import Literal
 
 import trio
 
+from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
+from meshinfer.api.auth import is_loopback
 from meshinfer.api.backend import MemberEntry
-from meshinfer.api.guard import is_loopback
-from meshinfer.api.recent_warnings import RecentWarnings
 from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.allocator import map_large_blocks
 from meshinfer.base.errors import MeshinferError, only_error_in
@@ -74,10 +74,10 @@ from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.model_files.transfers import Transfers
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
-from meshinfer.serving.text.library import TextLibrary
-from meshinfer.serving.text.loading_ahead import load_tokenizers_ahead
-from meshinfer.serving.text.text_process import TextProcesses
 from meshinfer.serving.this_node import OriginChannel, ThisNode
+from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
+from meshinfer.text.library import TextLibrary
+from meshinfer.text.text_process import TextProcesses
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.transport.addresses import dialable_hosts, port_of

@@ -14,7 +14,7 @@ LESS_ROOM_SECONDS = 6.0
 
 def use_openblas() -> str:
     """Load the CPU kernels, which also provide BLAS. Returns a sentence that says what is used."""
-    from meshinfer.engine.cpu.library import use_kernels  # noqa: PLC0415 - needed only here
+    from meshinfer.engine.mlx.cpu.library import use_kernels  # noqa: PLC0415 - needed only here
 
     return use_kernels(build=True).told
 

@@ -39,8 +39,8 @@ import msgspec
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import end_with_a_starved_thread
-from meshinfer.engine.cuda import spare_the_gpu
-from meshinfer.engine.platform import Platform, prepare_process
+from meshinfer.engine.mlx.cuda import spare_the_gpu
+from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.context import longest_context
 from meshinfer.models.filenames import CONFIG, TENSOR_USES
 from meshinfer.models.json_file import read_json
@@ -68,8 +68,8 @@ from meshinfer.wire.runner_control import (
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 if TYPE_CHECKING:  # these import MLX
-    from meshinfer.engine.draft_model import DraftModel
-    from meshinfer.engine.loader import LoadedSeat
+    from meshinfer.engine.mlx.draft_model import DraftModel
+    from meshinfer.engine.mlx.loader import LoadedSeat
 
 log = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ def main() -> None:
             options = {name: getattr(given, name) for name in ("only_headers", "keep_blocks", "take_source")}
             _job(lambda: _convert(given.source, given.target, **options))
         case "grammar":
-            from meshinfer.serving.text.grammar_process import follow_grammars  # noqa: PLC0415 - loads llguidance
+            from meshinfer.text.grammar.process import follow_grammars  # noqa: PLC0415 - loads llguidance
 
             follow_grammars(Connection(given.fd), given.directory, given.vocabulary)
             os._exit(0)
@@ -155,7 +155,7 @@ def be_seat(connection: socket.socket) -> NoReturn:
     agent.start(_AgentMessages(mailbox, agent, first, files_stored).obey)
     try:
         platform = prepare_process(only_models=True)
-        from meshinfer.engine.memory import reporting_out_of_memory  # noqa: PLC0415 - after prepare_process
+        from meshinfer.engine.mlx.memory import reporting_out_of_memory  # noqa: PLC0415 - after prepare_process
 
         with reporting_out_of_memory():
             _import_engine()
@@ -233,10 +233,10 @@ def _work(
     """Load the seat, then run steps. Only this thread may use MLX."""
     log.info("seat %d computes on %s, %s", load.seat_index, platform.accelerator, platform.blas)
     progress.timer = platform.timer
-    from meshinfer.engine.loader import load_seat  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.memory import bound_freed_buffers, bound_queued_work, read_memory, wire_weights  # noqa: PLC0415
-    from meshinfer.engine.stepping import Stepper  # noqa: PLC0415
-    from meshinfer.pipeline.first_stage import max_step_tokens  # noqa: PLC0415
+    from meshinfer.engine.mlx.loader import load_seat  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.memory import bound_freed_buffers, bound_queued_work, read_memory, wire_weights  # noqa: PLC0415
+    from meshinfer.engine.mlx.stepping import Stepper  # noqa: PLC0415
+    from meshinfer.pipeline.scheduler import max_step_tokens  # noqa: PLC0415
     from meshinfer.pipeline.seat_loop import SeatLoop  # noqa: PLC0415
 
     began = time.monotonic()
@@ -306,8 +306,8 @@ def _work(
 
 def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, agent: AgentConnection) -> DraftModel | None:
     """Load the draft model. Without it the seat works, too, so an error is only logged."""
-    from meshinfer.engine.draft_model import DraftModel  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.loader import load_seat  # noqa: PLC0415
+    from meshinfer.engine.mlx.draft_model import DraftModel  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.loader import load_seat  # noqa: PLC0415
 
     directory, done = Path(load.draft_path), loaded.weight_bytes
     try:
@@ -363,7 +363,7 @@ def _report(error: MeshinferError) -> str:
 
 def _describe(directory: Path, model_id: str, digest: str) -> str:
     prepare_process(only_models=True)
-    from meshinfer.engine.describe import describe_with_uses  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.describe import describe_with_uses  # noqa: PLC0415 - after prepare_process
 
     card, uses = describe_with_uses(directory, parse_model_id(model_id), digest)
     listed = [(file, tensor, *use) for (file, tensor), use in uses.items()]
@@ -373,7 +373,7 @@ def _describe(directory: Path, model_id: str, digest: str) -> str:
 
 def _check(directory: Path) -> str:
     prepare_process(only_models=True)
-    from meshinfer.engine.loader import check_runs  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.loader import check_runs  # noqa: PLC0415 - after prepare_process
 
     check_runs(directory)
     return json.dumps({"runs": True})
@@ -381,7 +381,7 @@ def _check(directory: Path) -> str:
 
 def _tokenizer(directory: Path) -> str:
     os.environ["HF_HUB_OFFLINE"] = "1"  # transformers would ask the hub about some models, but all is in the directory
-    from meshinfer.engine.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
+    from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
 
     build_tokenizer(directory)
     return json.dumps({"built": True})
@@ -389,7 +389,7 @@ def _tokenizer(directory: Path) -> str:
 
 def _convert(source: Path, target: Path, **options: bool) -> str:
     prepare_process(only_models=True)
-    from meshinfer.engine.gguf import convert_gguf  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.gguf.convert import convert_gguf  # noqa: PLC0415 - after prepare_process
 
     convert_gguf(source, target, **options)
     return json.dumps({"converted": str(target)})
@@ -412,7 +412,7 @@ def _accelerator() -> str:
 
 def _reference(directory: Path, question: Path) -> str:
     platform = prepare_process(only_models=True)
-    from meshinfer.engine.reference import answer_reference  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.reference import answer_reference  # noqa: PLC0415 - after prepare_process
 
     return json.dumps(answer_reference(directory, json.loads(question.read_bytes()), platform))
 
@@ -425,8 +425,8 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:
     if len(given) != len(named):
         raise BadInput(f"{len(given)} shapes for {len(named)} kinds", expected="one for each, or none")
     platform = prepare_process(only_models=True)
-    from meshinfer.engine.memory_trial import TRIAL_SECONDS, try_memory  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.speed import measure_speeds  # noqa: PLC0415
+    from meshinfer.engine.mlx.memory_trial import TRIAL_SECONDS, try_memory  # noqa: PLC0415 - after prepare_process
+    from meshinfer.engine.mlx.speed import measure_speeds  # noqa: PLC0415
 
     wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
     began = time.monotonic()

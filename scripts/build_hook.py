@@ -37,7 +37,7 @@ class WheelContents(BuildHookInterface):
             build_data["force_include"][str(target / directory)] = directory
         kernels = sorted((project / "build" / "kernels").glob("*.so"))
         if kernels:
-            build_data["force_include"] |= {str(path): f"meshinfer/engine/cpu/{path.name}" for path in kernels}
+            build_data["force_include"] |= {str(path): f"meshinfer/engine/mlx/cpu/{path.name}" for path in kernels}
             # It fits every Python on one kind of processor, and the systems that MLX's own wheel fits.
             processor = "aarch64" if kernels[0].name.startswith("arm") else "x86_64"
             build_data |= {"pure_python": False, "tag": f"py3-none-manylinux_2_35_{processor}"}

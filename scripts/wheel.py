@@ -18,7 +18,7 @@ from importlib import metadata
 from pathlib import Path
 
 import meshinfer
-from meshinfer.engine.cpu.build import LEVELS, CannotBuild, Target, compile_library
+from meshinfer.engine.mlx.cpu.build import LEVELS, CannotBuild, Target, compile_library
 
 ROOT = Path(__file__).parents[1]
 KERNELS = ROOT / "build" / "kernels"

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.base.errors import BadInput
-from meshinfer.serving.text.answer_grammar import answer_grammar
-from meshinfer.serving.text.grammar import grammar_of
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
 

@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from meshinfer.api.recent_warnings import Warned
+from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.requests import GenerateRequest
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import Place
+from meshinfer.wire.requests import GenerateRequest
 
 
 @dataclass(frozen=True, slots=True)

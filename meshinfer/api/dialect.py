@@ -12,9 +12,9 @@ from typing import Any, Literal, Protocol
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.serving.requests import FinishReason, Waiting
-from meshinfer.serving.text.answer import TextDelta
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.completion import TextDelta
+from meshinfer.text.interface import TextSide
+from meshinfer.wire.requests import FinishReason, Waiting
 
 
 @dataclass(frozen=True, slots=True)

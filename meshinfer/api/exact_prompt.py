@@ -10,7 +10,7 @@ import random
 
 from meshinfer.api.dialect import ExactPrompt
 from meshinfer.api.errors import BadParameter
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.interface import TextSide
 
 
 def exact_prompt_ids(prompt: ExactPrompt, model: TextSide, vocab_size: int, seed: int) -> tuple[int, ...]:

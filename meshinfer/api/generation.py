@@ -16,14 +16,14 @@ from functools import partial
 
 import trio
 
+from meshinfer.api.admin.metrics import Metrics
+from meshinfer.api.admin.recent_requests import RequestProgress
+from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.errors import BadParameter, ContextExceeded, meshinfer_error_in
-from meshinfer.api.metrics import Metrics
 from meshinfer.api.prompts import Prompt, tokenised_prompts
-from meshinfer.api.recent_requests import RequestProgress
 from meshinfer.api.truncation import prompt_budget
-from meshinfer.api.unloading import unload_idle
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.config import Settings
@@ -31,12 +31,12 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.requests import Finished, Generated, GenerateRequest
-from meshinfer.serving.text.answer import TextAnswer, TextDelta
-from meshinfer.serving.text.encoding import PromptTooLong
-from meshinfer.serving.text.library import TextLibrary
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.completion import TextAnswer, TextDelta
+from meshinfer.text.encoding import PromptTooLong
+from meshinfer.text.interface import TextSide
+from meshinfer.text.library import TextLibrary
 from meshinfer.wire.records import Sampling
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
+from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.generation import Generation
-from meshinfer.api.recent_requests import RecentRequests
 from meshinfer.base.errors import QueueFull
 
 

@@ -12,27 +12,27 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from meshinfer.api.answer import GenerationResponse
-from meshinfer.api.anthropic_request import adapt_count, adapt_messages
+from meshinfer.api.admin.bench import adapt_bench
+from meshinfer.api.admin.metrics import Metrics
+from meshinfer.api.admin.pulling import take_found_model
+from meshinfer.api.admin.recent_requests import RecentRequests, client_name
+from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
-from meshinfer.api.bench import adapt_bench
 from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
 from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation
 from meshinfer.api.in_flight import InFlight
-from meshinfer.api.metrics import Metrics
 from meshinfer.api.model_names import with_mesh_name
-from meshinfer.api.ollama_response import adapt_ollama_chat, adapt_ollama_generate
-from meshinfer.api.openai_chat import adapt_chat
-from meshinfer.api.openai_completions import adapt_completion
-from meshinfer.api.openai_responses import ResponsesApi
-from meshinfer.api.pulling import take_found_model
-from meshinfer.api.recent_requests import RecentRequests, client_name
+from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
+from meshinfer.api.openai.chat import adapt_chat
+from meshinfer.api.openai.completions import adapt_completion
+from meshinfer.api.openai.responses.request import ResponsesApi
+from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenising import TokenisingApi
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.config import Settings
-from meshinfer.serving.text.library import TextLibrary
+from meshinfer.text.library import TextLibrary
 
 SHORT_BYTES = 8192
 """Bodies below this size are converted in less than a millisecond, which is hardly longer than a thread takes to start."""

@@ -8,7 +8,7 @@ from typing import Any
 import trio
 from starlette.responses import Response
 
-from meshinfer.api.description import JSON
+from meshinfer.api.spec.endpoints import JSON
 from meshinfer.api.sse import to_json
 
 

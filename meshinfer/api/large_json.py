@@ -18,7 +18,7 @@ from pydantic_core import from_json
 
 from meshinfer.api.sse import to_json
 from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps, pieces_of
-from meshinfer.serving.text.encoding import without_lone_surrogates
+from meshinfer.text.encoding import without_lone_surrogates
 
 MAX_VALUES = 1_000_000
 """They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""

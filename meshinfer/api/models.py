@@ -13,10 +13,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry
-from meshinfer.api.control_schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
-from meshinfer.api.description import described
 from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.spec.endpoints import described
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, not_in_mesh, parse_model_name

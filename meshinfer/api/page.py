@@ -22,7 +22,7 @@ from starlette.routing import Route
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.clients import page_module
-from meshinfer.api.description import described
+from meshinfer.api.spec.endpoints import described
 
 OLLAMA_GREETING = "Ollama is running"
 """What clients of Ollama's API look for at `/`. Browsers ask for HTML."""

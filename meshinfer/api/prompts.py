@@ -10,7 +10,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.exact_prompt import exact_prompt_ids
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.interface import TextSide
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import trio
 
+from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
-from meshinfer.api.recent_warnings import Warned
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.models.progress import Progress
@@ -22,11 +22,11 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.model_files.remote_pulls import RemotePulls
 from meshinfer.serving.placement.losses import losses_after, losses_now
-from meshinfer.serving.requests import GenerateRequest
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import Place
+from meshinfer.wire.requests import GenerateRequest
 
 
 class ServingBackend:

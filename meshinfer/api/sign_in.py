@@ -31,9 +31,9 @@ from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.body import read_json_object
-from meshinfer.api.description import described
+from meshinfer.api.cors import forwarded, host_name, own_origins
 from meshinfer.api.errors import NotAllowed
-from meshinfer.api.origins import forwarded, host_name, own_origins
+from meshinfer.api.spec.endpoints import described
 from meshinfer.config import Settings
 
 SIGN_IN_PATH = "/page/sign-in"

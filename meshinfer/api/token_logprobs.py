@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.side import TextSide
+from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import LOWEST_LOGPROB
+from meshinfer.wire.requests import Generated
 
 
 def token_logprob(token: Generated, model: TextSide) -> dict[str, Any]:

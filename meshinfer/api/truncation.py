@@ -17,7 +17,7 @@ from functools import cache
 from itertools import accumulate
 from typing import Any
 
-from meshinfer.serving.text.encoding import PromptTooLong
+from meshinfer.text.encoding import PromptTooLong
 
 Messages = Sequence[Mapping[str, Any]]
 

@@ -65,13 +65,13 @@ time_setting = reads(seconds_or_zero, "DURATION")
 
 
 def _origin(text: str) -> str:
-    from meshinfer.api.origins import parse_origin  # noqa: PLC0415 - only where one is given
+    from meshinfer.api.cors import parse_origin  # noqa: PLC0415 - only where one is given
 
     return parse_origin(text)
 
 
 def _host(text: str) -> str:
-    from meshinfer.api.origins import parse_host  # noqa: PLC0415 - only where one is given
+    from meshinfer.api.cors import parse_host  # noqa: PLC0415 - only where one is given
 
     return parse_host(text)
 

@@ -230,7 +230,7 @@ def _item_parser(field: str) -> Callable[[str], str]:
 
         return parse_model_name
     if field in {"allow_origins", "allow_hosts"}:
-        from meshinfer.api.origins import parse_host, parse_origin
+        from meshinfer.api.cors import parse_host, parse_origin
 
         return parse_origin if field == "allow_origins" else parse_host
     return {"peers": _peer, "gpus": _gpu}.get(field, str)

@@ -414,7 +414,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
     import trio
 
     from meshinfer.agent import run_agent
-    from meshinfer.api.news import News
+    from meshinfer.api.admin.notices import News
 
     news = News()
 

@@ -1,1 +1,1 @@
-"""Computes with MLX: loading, stages, caches, sampling. Only this package and `pipeline` import MLX."""
+"""Engines, which compute a model's layers."""

@@ -5,7 +5,7 @@
                    └──a session starts with these tokens───┘
 
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
-(`engine.replay_log`), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
+(`engine.mlx.replay_log`), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
 caches are valid up to the first token that differs.
 
@@ -33,8 +33,8 @@ from dataclasses import dataclass, field
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.cache_table import Entry
-from meshinfer.engine.replay_log import ReplayLog
+from meshinfer.engine.mlx.kv_cache import Entry
+from meshinfer.engine.mlx.replay_log import ReplayLog
 from meshinfer.wire.steps import SessionStart
 
 LEAST_SHARED_TOKENS = 32

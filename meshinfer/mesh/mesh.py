@@ -35,12 +35,13 @@ from meshinfer.mesh.change_signal import Watch
 from meshinfer.mesh.connector import Connector, ConnectorStatistics
 from meshinfer.mesh.dial_plan import DialPlan
 from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, Self
-from meshinfer.mesh.far_links import FarLinks
 from meshinfer.mesh.gossip import Gossip, GossipStatistics
 from meshinfer.mesh.indirect import IndirectProbes
 from meshinfer.mesh.key_copies import KeyCopies
 from meshinfer.mesh.lan_access import REFUSED, LanAccess
-from meshinfer.mesh.link_prober import LinkProber, LinkProberStatistics
+from meshinfer.mesh.links.far_links import FarLinks
+from meshinfer.mesh.links.probe_channels import ProbeChannels
+from meshinfer.mesh.links.prober import LinkProber, LinkProberStatistics
 from meshinfer.mesh.live_topology import LiveTopology
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_driver import MembershipDriver
@@ -65,7 +66,6 @@ from meshinfer.mesh.membership_events import (
 from meshinfer.mesh.neighbours import Wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import Pinger, PingerStatistics
-from meshinfer.mesh.probe_channels import ProbeChannels
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
 from meshinfer.topology.card import NodeCard, SeatState
 from meshinfer.topology.graph import Topology

@@ -33,8 +33,8 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.mesh.links.path_estimate import Figure
 from meshinfer.mesh.membership_events import PingAnswered, PingSent
-from meshinfer.mesh.path_estimate import Figure
 from meshinfer.topology.link import Link
 from meshinfer.transport.base import Transport
 from meshinfer.wire.messages import PING

@@ -27,7 +27,7 @@ OUTBOX_FRAMES: dict[ChannelRole, int] = {
     "samples": 64,
     # A token takes some 150 bytes: an origin that is 4096 tokens behind has stopped reading.
     "origin": 4096,
-    "sums": 1,  # unused: `pipeline.rank_exchange` sends and receives by itself
+    "sums": 1,  # unused: `pipeline.all_reduce` sends and receives by itself
 }
 JOIN_BYTES = 64 * 1024
 """Frames up to this size are joined and sent in one call: copying 64 KiB takes 5 µs, one more TLS record and packet

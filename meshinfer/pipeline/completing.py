@@ -2,7 +2,7 @@
 
 A replaced stage has no caches of earlier conversations, so the next turn of each would wait until that stage has read all
 of it again. Instead, the first stage opens sessions of its own for the latest conversations, one after another: they are
-recalled like any other, their missing parts are computed (`pipeline.resuming`), and then they end. As soon as a client
+recalled like any other, their missing parts are computed (`pipeline.resume`), and then they end. As soon as a client
 opens a session, that one goes first.
 
 If the first stage itself was replaced, it does not know these conversations, but the last stage does. Therefore it asks.

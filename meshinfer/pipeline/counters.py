@@ -40,7 +40,7 @@ class RunnerCounters:
     kept_bytes: int = 0
     micro_batches: int = 0
     timer: Callable[[], float] = time.perf_counter
-    """The engine's clock (`engine.platform.Platform.timer`): on Linux CPUs, the CPU time of the MLX thread."""
+    """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the MLX thread."""
     computing_seconds: float = 0.0
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0

@@ -1,6 +1,6 @@
 """The grammars of the sessions that are sampled here: which tokens each of them allows next.
 
-A process of its own follows them (`serving.text.grammar_process`). It starts with the first grammar, or as soon as the model
+A process of its own follows them (`text.grammar.process`). It starts with the first grammar, or as soon as the model
 is loaded if this node has had grammars for it in the last month: `were_used`.
 
 - To build its vocabulary it holds Python's interpreter lock for 0.5 to 2.5 s (50,000 and 150,000 tokens on two busy

@@ -16,8 +16,8 @@ from typing import Any
 
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.platform import uses_gpu_path
-from meshinfer.engine.sampling import Sample, SampleInput, needs_history, sample_tokens
+from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.sampling import Sample, SampleInput, needs_history, sample_tokens
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
 from meshinfer.wire.records import GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepControl

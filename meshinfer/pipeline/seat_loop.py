@@ -4,12 +4,12 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`engine.stepping`). The first one also schedules the sessions (`pipeline.first_stage`), and the
+Every seat runs its layers (`engine.mlx.stepping`). The first one also schedules the sessions (`pipeline.scheduler`), and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
-of a step, all ranks add up their results (`pipeline.rank_exchange`); at its end, only the first rank sends something.
+of a step, all ranks add up their results (`pipeline.all_reduce`); at its end, only the first rank sends something.
 
 The steps of a pipeline can pass over MLX's ring instead of these channels (`pipeline.ring_hop`).
 
@@ -31,20 +31,20 @@ from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
-from meshinfer.engine.activations import encode_activations
-from meshinfer.engine.memory import read_memory
-from meshinfer.engine.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.activations import encode_activations
+from meshinfer.engine.mlx.memory import read_memory
+from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import MOST_SEQUENCES, reported
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.first_stage import FirstStage, max_step_tokens
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
-from meshinfer.pipeline.mlx_sums import MlxSums, open_mlx_sums
-from meshinfer.pipeline.rank_exchange import RankExchange
+from meshinfer.pipeline.mlx_all_reduce import MlxSums, open_mlx_sums
 from meshinfer.pipeline.ring_hop import RingHop
+from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.seat_channels import is_ring_pipeline, seat_channels
 from meshinfer.transport.arrivals import Arrival

@@ -127,7 +127,7 @@ class StageSpeed:
     heads: tuple[NodeSpeed, ...] = ()
     """Speed of each rank with the LM head. Empty: as with the layers. Its weights may have another format."""
     sum_seconds: float = 0.0
-    """Time that each sum over the ranks takes in their engines (`planning.sums`)."""
+    """Time that each sum over the ranks takes in their engines (`planning.all_reduce`)."""
     in_ring: bool = False
     """Whether the ranks pass their sums on from neighbour to neighbour, instead of each to every other."""
 
@@ -224,7 +224,7 @@ def few_rows_seconds(node: NodeSpeed, read_bytes: float, again_bytes: float, flo
     """Multiply weights of `read_bytes` with one token of each session in a decode step.
 
     The sessions after the first read `again_bytes` a second time. If it is faster, the weights are unpacked once, as for
-    a prefill chunk: the CPU kernels do so for many sessions (`engine/cpu/linear.h`).
+    a prefill chunk: the CPU kernels do so for many sessions (`engine/mlx/cpu/linear.h`).
     """
     once = read_bytes / node.stream_bytes_per_second
     if not node.row_bytes_per_second:

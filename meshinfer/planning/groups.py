@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import combinations
 
+from meshinfer.planning.all_reduce import can_add_up, machine_of
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.stage_hosts import StageHost
-from meshinfer.planning.sums import can_add_up, machine_of
 from meshinfer.topology.card import NodeCard
 
 EVERY_GROUP_NODES = 6

@@ -9,6 +9,7 @@ from itertools import pairwise, permutations
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.planning import preview_texts
+from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.measured import link_rates, node_rates
@@ -20,7 +21,6 @@ from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
 from meshinfer.planning.problem import Problem, memory_in_turn, slowest_link, strategy_of
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import holds, missing_layers
-from meshinfer.planning.sums import can_add_up, sum_seconds
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.graph import Topology

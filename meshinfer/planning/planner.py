@@ -34,6 +34,7 @@ from math import fsum
 from typing import get_args
 
 from meshinfer.planning import preview_texts
+from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.drafts import draft_of
 from meshinfer.planning.groups import groups
@@ -52,7 +53,6 @@ from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import holds, missing_layers
-from meshinfer.planning.sums import can_add_up
 from meshinfer.planning.unused_nodes import (
     MAX_REFUSALS_PER_NODE,
     declined,

@@ -11,11 +11,11 @@ from collections.abc import Iterable, Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
+from meshinfer.planning.all_reduce import can_add_up, machine_of
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Declined, Plan, Refusal, SeatMemory
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.stored_layers import stores_seat
-from meshinfer.planning.sums import can_add_up, machine_of
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.all_reduce import sum_seconds
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.downloads import fetch_rates
 from meshinfer.planning.drafts import draft_of
@@ -21,7 +22,6 @@ from meshinfer.planning.objective import slowest_link_pair
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
 from meshinfer.planning.stored_layers import has_some, holds
-from meshinfer.planning.sums import sum_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic

@@ -19,8 +19,8 @@ from typing import Any, Literal
 
 import trio
 
+from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
-from meshinfer.api.recent_warnings import Warned
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
@@ -31,7 +31,6 @@ from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Pre
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 from meshinfer.topology.card import NodeCard, SeatReport
@@ -39,6 +38,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 
 MODEL_ID = ModelId("fake/tiny")
 NODE_IDS = (NodeId("12D3KooWFakeA"), NodeId("12D3KooWFakeB"), NodeId("12D3KooWFakeC"))

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field, replace
 
 import httpx
 
-from meshinfer.api.placements import placement_from_json
+from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.testing.agent_faults import AgentFaults, deeds_on
 from meshinfer.testing.agent_group import MODEL, AgentGroup, AgentGroupError, instances
 from meshinfer.testing.agent_process import RunningAgent

@@ -26,7 +26,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.requests import Finished, Generated, Waiting
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.chaos import (
     FREED_SECONDS,
@@ -56,6 +55,7 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.roles import Roles
 from meshinfer.topology.placement import DIRECT
 from meshinfer.wire.messages import LEASE, Place
+from meshinfer.wire.requests import Finished, Generated, Waiting
 
 log = logging.getLogger(__name__)
 

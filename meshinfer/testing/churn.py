@@ -25,13 +25,13 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.requests import Generated, GenerateRequest
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.chaos import ObservedAnswer, answer_violations
 from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, StepWitness, come_to_rest, read_node, replays
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.messages import Place
+from meshinfer.wire.requests import Generated, GenerateRequest
 
 STAGES = 3
 """The number of nodes that the model needs, with `NODE_BYTES` each."""

@@ -33,7 +33,6 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.requests import Finished, Generated, GenerateRequest
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.testing.cards import model_card, node_card
@@ -46,6 +45,7 @@ from meshinfer.topology.card import HeldModel
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.messages import ModelFile, ModelInfo
 from meshinfer.wire.records import Sampling
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 
 WORKLOAD = Workload(context_tokens=256, concurrency=1)
 HOMES = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # noqa: S108 - a directory of our own is made in it

@@ -40,12 +40,12 @@ import trio.testing
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.requests import Generated, Waiting
 from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, replays
 from meshinfer.testing.churn import STAGES
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.wire.requests import Generated, Waiting
 
 RATES = (0.0, 1e-4, 1e-3, 1e-2)
 """Probabilities of failure, per stage and step."""

@@ -3,7 +3,7 @@
     round trip(a, b) = ‖position a − position b‖ + height a + height b + adjustment a + adjustment b    in seconds
 
 The position, in a Euclidean space, models the core of the network. The height is the access link between node and core,
-which every path includes. `mesh.coordinates` computes the coordinates.
+which every path includes. `mesh.links.coordinates` computes the coordinates.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ BLOCK_KINDS = {
     "q4_0": "q4g32", "q4_1": "q4g32", "q4_k": "q4g32", "q5_0": "q5g32", "q5_1": "q5g32", "q5_k": "q5g32",
     "q2_k": "q4g32", "q3_k": "q5g32", "q8_0": "q8g32", "iq4_nl": "q8g32", "iq4_xs": "q8g32", "q6_k": "q8g32", "mxfp4_gguf": "mxfp4",
 }  # fmt: skip
-"""Formats of GGUF files, and what they become where no CPU kernels compute with their blocks (`engine.gguf_blocks`)."""
+"""Formats of GGUF files, and what they become where no CPU kernels compute with their blocks (`engine.mlx.gguf.blocks`)."""
 
 
 def engine_kind(kind: str, arithmetic: bool | Arithmetic) -> str:

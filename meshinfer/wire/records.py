@@ -27,7 +27,7 @@ TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
 
 MAX_GRAMMAR_CHARS = 2**20
-"""Limit for a grammar. Those of users are shorter (`serving.text.grammar`); calls of many tools add to them."""
+"""Limit for a grammar. Those of users are shorter (`text.grammar.compiler`); calls of many tools add to them."""
 
 MAX_BREAKER_BYTES = 2**16
 """One bit for each of 524,288 tokens, twice the largest published vocabulary."""

@@ -5,9 +5,9 @@ cache; a cache exists on every stage, for that stage's layers. Before a step run
 operations to its caches in the same order (the *cache log*). The last stage answers every step, so that the first
 stage knows the progress of the pipeline; the answer to a decode step contains the tokens.
 
-Every stage checks a step against its own caches before it applies it (`engine.cache_table`).
+Every stage checks a step against its own caches before it applies it (`engine.mlx.kv_cache`).
 
-**Kept caches** (`pipeline.resuming`). Stages may have caches that are valid for the first tokens of a new session: its
+**Kept caches** (`pipeline.resume`). Stages may have caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.
 
 1. A *recall* step sends all tokens of the session through the stages, and each stage adds what it has kept of them.

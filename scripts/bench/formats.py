@@ -21,10 +21,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.pipeline.grammars import GrammarPrepared, GrammarProcess
-from meshinfer.serving.text.grammar import grammar_of
-from meshinfer.serving.text.model import TextModel
+from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.model import TextModel
 from meshinfer.wire.records import Sampling, UseGrammar
 from meshinfer.wire.steps import SessionStart, StepControl
 

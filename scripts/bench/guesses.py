@@ -20,7 +20,7 @@ from typing import Any
 import platformdirs
 from tokenizers import Tokenizer
 
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.prompt_lookup import PromptLookup
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
@@ -100,7 +100,7 @@ def main() -> None:
         return (seconds[below] + share * (seconds[above] - seconds[below])) / seconds[0]
 
     tokenizer = Tokenizer.from_file(str(store / MODEL / "tokenizer.json"))
-    source, other = code("pipeline/first_stage.py"), code("cli/status.py")
+    source, other = code("pipeline/scheduler.py"), code("cli/status.py")
     texts = {
         "prose after other prose": (prose("failures.md"), prose("mesh.md")),
         "new code after other code": (source, other),

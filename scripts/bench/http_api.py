@@ -42,9 +42,9 @@ import trio
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.config import Settings
-from meshinfer.serving.requests import Finished, Generated, GenerateRequest
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.testing.backend import MODEL_ID, NODE_IDS, FakeBackend, Script
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 
 TOKENS = 100
 """Length of a streamed answer."""

@@ -52,7 +52,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
 
 from mesh import HTTP, MODEL, local_mesh
 
-from meshinfer.api.placements import placement_from_json
+from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore

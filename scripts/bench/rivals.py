@@ -206,14 +206,14 @@ def launched(model: Path, prompt: Sequence[int]) -> Times:
 
 def run_rank(folder: Path, prompt: Sequence[int], result: Path) -> None:
     """One process of mlx-lm's run."""
-    from meshinfer.engine.cpu.library import use_kernels
+    from meshinfer.engine.mlx.cpu.library import use_kernels
 
     use_kernels(build=True)
     import mlx.core as mx
     from mlx_lm.generate import generate_step
     from mlx_lm.utils import load_model
 
-    from meshinfer.engine.cpu.float32 import compute_in_float32
+    from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 
     mx.disable_compile()
     group = mx.distributed.init(strict=True, backend="ring")

@@ -33,7 +33,7 @@ TEXTS = {
     "own": "",
     "prose after other prose": prose("mesh.md"),
     "new code after other code": code("cli/status.py"),
-    "code with a few edits": edited(code("pipeline/first_stage.py")),
+    "code with a few edits": edited(code("pipeline/scheduler.py")),
 }
 
 
@@ -79,7 +79,7 @@ def main() -> None:
             if options.only not in name or (name == "own" and not options.draft):
                 continue
             prompt = tokenizer.encode(
-                prose("failures.md") if "prose" in name or not text else code("pipeline/first_stage.py")
+                prose("failures.md") if "prose" in name or not text else code("pipeline/scheduler.py")
             )
             rates: list[list[float]] = [[], []]
             for number in range(options.rounds):

@@ -11,7 +11,7 @@ import pytest
 import trio
 from playwright.sync_api import Page, expect
 
-from meshinfer.api import events
+from meshinfer.api.admin import events
 from meshinfer.base.ids import NodeId
 from meshinfer.testing.backend import FakeBackend
 

@@ -13,8 +13,8 @@ import httpx
 import trio
 from playwright.sync_api import Route, expect
 
+from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import MemberEntry, ModelEntry
-from meshinfer.api.recent_warnings import Warned
 from meshinfer.api.sign_in import SignInCookies
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId

@@ -20,7 +20,7 @@ from packaging.utils import parse_wheel_filename
 from meshinfer.cli.share import fetch
 from meshinfer.cli.share.server import ShareServer
 from meshinfer.cli.share.wheels import needed, pack, pip_wheel
-from meshinfer.engine.cpu.build import spare_mlx
+from meshinfer.engine.mlx.cpu.build import spare_mlx
 from meshinfer.testing.gpus import fake_gpus
 
 

@@ -27,7 +27,7 @@ ENGINE = """
 import os, sys
 
 if "meshinfer.runner" in sys.orig_argv:
-    from meshinfer.engine import platform
+    from meshinfer.engine.mlx import platform
 
     def load_libraries(*, build):
         assert platform.use_cuda()

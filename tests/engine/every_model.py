@@ -25,8 +25,8 @@ from mlx_lm.utils import load_model
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.models.runnable import is_supported
 
 TOKENS = 4

@@ -19,14 +19,14 @@ from resume_kit import CHUNK, INSTANCE, Origin, sharp_model
 from tiny_models import VOCABULARY
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine import buffers
-from meshinfer.engine.draft_model import DraftModel
-from meshinfer.engine.loader import LoadedSeat
-from meshinfer.engine.platform import uses_gpu_path
-from meshinfer.engine.stage import Stage
-from meshinfer.engine.stepping import Stepper
-from meshinfer.engine.structure import Structure, arrays_in
-from meshinfer.pipeline import first_stage
+from meshinfer.engine.mlx import buffers
+from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.structure import Structure, arrays_in
+from meshinfer.pipeline import scheduler as first_stage
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import mlx.core as mx
 
-from meshinfer.engine.loader import LoadedSeat, load_seat
-from meshinfer.engine.tensor_group import Exchange
+from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
+from meshinfer.engine.mlx.tensor_group import Exchange
 
 PATIENCE = 60.0
 Result = TypeVar("Result")

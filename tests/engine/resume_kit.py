@@ -13,15 +13,15 @@ from mlx.utils import tree_map
 from tiny_models import VOCABULARY, make_model
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
-from meshinfer.engine import loader
-from meshinfer.engine.stage import Stage
-from meshinfer.engine.stepping import Stepper, as_tensors
-from meshinfer.engine.structure import Structure
+from meshinfer.engine.mlx import loader
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import MOST_SEQUENCES
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.first_stage import FirstStage, max_step_tokens
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Frame

@@ -12,11 +12,11 @@ import pytest
 from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.activations import decode_activations, encode_activations
-from meshinfer.engine.buffers import from_bytes
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.stepping import as_tensors
-from meshinfer.engine.structure import ArraySpec
+from meshinfer.engine.mlx.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.buffers import from_bytes
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.stepping import as_tensors
+from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.topology.activation_encoding import BLOCK, ActivationEncoding, encoded_bytes_per_element
 
 SHAPES = [(1, 1, 1), (2, 3, 31), (1, 5, 32), (3, 1, 33), (2, 2, 2, 70), (7,), (2, 0, 32)]

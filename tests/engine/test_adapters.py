@@ -17,10 +17,10 @@ from tiny_models import write_model
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model, describe_with_uses
-from meshinfer.engine.gguf import convert_gguf
-from meshinfer.engine.loader import load_seat, open_model, parameters_of
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.describe import describe_model, describe_with_uses
+from meshinfer.engine.mlx.gguf.convert import convert_gguf
+from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_of
+from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore

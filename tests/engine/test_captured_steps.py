@@ -15,11 +15,11 @@ from rank_threads import load_rank, on_all_ranks
 from tiny_models import make_model
 
 from meshinfer.base.errors import MeshinferError, PeerLost
-from meshinfer.engine.captured_steps import CapturedSteps
-from meshinfer.engine.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.platform import uses_gpu_path
-from meshinfer.engine.stage import Stage
+from meshinfer.engine.mlx.captured_steps import CapturedSteps
+from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.stage import Stage
 
 pytestmark = pytest.mark.skipif(not has_captures() or uses_gpu_path(), reason="needs the CPU kernels and the CPU path")
 

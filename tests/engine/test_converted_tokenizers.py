@@ -13,13 +13,13 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoTokenizer
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.engine.gguf_tokenizer import tokenizer_of
-from meshinfer.engine.slow_tokenizer import build_tokenizer
+from meshinfer.engine.mlx.gguf.tokenizer import tokenizer_of
+from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer
 from meshinfer.models.manifest import text_files
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
+from meshinfer.text.model import TextModel
 
 SENTENCES = [
     "The cat sat on the mat, and the dog sat on the log.",

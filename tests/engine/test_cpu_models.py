@@ -17,8 +17,8 @@ from mlx import nn
 from mlx_lm.utils import save_model
 from tiny_models import CONFIGS, config_of, make_model
 
-from meshinfer.engine.cpu.library import thread_count
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.cpu.library import thread_count
+from meshinfer.engine.mlx.platform import prepare_process
 
 LIBRARY = prepare_process().kernels.path
 pytestmark = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)

@@ -15,8 +15,8 @@ import operations_kit
 import pytest
 from operations_kit import CASES, Inputs, Results, results_of
 
-from meshinfer.engine.cpu.library import thread_count
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.cpu.library import thread_count
+from meshinfer.engine.mlx.platform import prepare_process
 
 LIBRARY = prepare_process().kernels.path
 pytestmark = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)

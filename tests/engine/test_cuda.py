@@ -1,4 +1,4 @@
-"""`engine.cuda`: MLX's two builds, and the kernels that CUDA compiles. GPUs and pip are faked."""
+"""`engine.mlx.cuda`: MLX's two builds, and the kernels that CUDA compiles. GPUs and pip are faked."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tiny_models import write_model
 
 from meshinfer.base import nvidia
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine import cuda, platform
-from meshinfer.engine.cpu.build import spare_mlx, targets
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.stage import Stage
+from meshinfer.engine.mlx import cuda, platform
+from meshinfer.engine.mlx.cpu.build import spare_mlx, targets
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.stage import Stage
 from meshinfer.testing.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
@@ -70,7 +70,7 @@ def test_without_a_driver_the_engine_loads_the_cpu_build_from_the_cache(fakes: P
     shutil.copy(installed, spare)
     (spare.parents[2] / "mlx_cpu.libs").symlink_to(installed.parents[2] / "mlx_cpu.libs")
     program = (
-        "import json; from meshinfer.engine.platform import prepare_process; prepare_process(only_models=True); "
+        "import json; from meshinfer.engine.mlx.platform import prepare_process; prepare_process(only_models=True); "
         "print(json.dumps([line.split()[-1] for line in open('/proc/self/maps') if 'libmlx.so' in line]))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)

@@ -1,4 +1,4 @@
-"""`engine.describe`: model cards match the memory and work of real seats."""
+"""`engine.mlx.describe`: model cards match the memory and work of real seats."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tiny_models import CONFIGS, VOCABULARY, config_of, write_model
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat, open_model, parameters_read_by
-from meshinfer.engine.stage import Stage
-from meshinfer.engine.structure import Structure, arrays_in
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_read_by
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.structure import Structure, arrays_in
 from meshinfer.planning.memory import cache_bytes
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.wire.codec import decode, encode

@@ -17,8 +17,8 @@ from tiny_models import write_model
 from meshinfer.base.errors import CorruptModel, OutOfMemory
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.engine import memory
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx import memory
+from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.runner_control import Loaded, LoadSeat, RunnerFailed
 
@@ -126,7 +126,7 @@ def test_a_failed_allocation_is_no_damaged_model(
 FAILING_RUNNER = """
 from meshinfer import runner
 runner.prepare_process(only_models=True)
-from meshinfer.engine.stepping import Stepper
+from meshinfer.engine.mlx.stepping import Stepper
 def fail(*_):
     raise RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory")
 Stepper.warm_up = fail

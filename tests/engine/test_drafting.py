@@ -11,11 +11,11 @@ from pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_ll
 from resume_kit import CONTEXT, FragilePipeline, Loss, sharp_model, wanted
 from tiny_models import VOCABULARY, make_model
 
-from meshinfer.engine.draft_model import DraftModel
-from meshinfer.engine.loader import LoadedSeat
+from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.prompt_lookup import PromptLookup
-from meshinfer.engine.stage import Stage
-from meshinfer.pipeline import drafting
+from meshinfer.pipeline import speculative as drafting
 from meshinfer.pipeline.draft_length import LEAST_MEASURED, MOST_DRAFTED, DraftLength
 from meshinfer.wire.records import Sampling
 

@@ -1,4 +1,4 @@
-"""`engine.gguf`: conversion without loss, and errors for unsupported or damaged files."""
+"""`engine.mlx.gguf.convert`: conversion without loss, and errors for unsupported or damaged files."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.gguf import convert_gguf, read_header
-from meshinfer.engine.gguf_architectures import ARCHITECTURES
-from meshinfer.engine.headers import checked_weight_files
-from meshinfer.engine.loader import load_seat, parameters_of
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.gguf.architectures import ARCHITECTURES
+from meshinfer.engine.mlx.gguf.convert import convert_gguf, read_header
+from meshinfer.engine.mlx.headers import checked_weight_files
+from meshinfer.engine.mlx.loader import load_seat, parameters_of
+from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.tensors import read_tensor_headers
-from meshinfer.serving.text.model import TextModel
+from meshinfer.text.model import TextModel
 from meshinfer.topology.arithmetic import Arithmetic
 
 HIDDEN, HEADS, KV_HEADS, LAYERS = 64, 4, 2, 2

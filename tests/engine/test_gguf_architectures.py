@@ -15,9 +15,9 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from meshinfer.engine.gguf import convert_gguf
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.gguf.convert import convert_gguf
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.platform import prepare_process
 
 PROGRAM = shutil.which("llama-completion")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(PROGRAM is None, reason="needs llama-completion")]

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from mlx import nn
 
-from meshinfer.engine.block_layers import BlockEmbedding, BlockLinear, convert_blocks, use_blocks
-from meshinfer.engine.cpu.library import thread_count
-from meshinfer.engine.gguf_blocks import GROUP, converted_bytes, packing, to_mlx
-from meshinfer.engine.platform import prepare_process
-from meshinfer.engine.tensor_group import TensorGroup, _take_over_sums
+from meshinfer.engine.mlx.cpu.library import thread_count
+from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, to_mlx
+from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLinear, convert_blocks, use_blocks
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.tensor_group import TensorGroup, _take_over_sums
 from meshinfer.models.gguf_header import BLOCK_SIZES
 
 _take_over_sums()

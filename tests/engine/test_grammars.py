@@ -17,9 +17,9 @@ import pytest
 from meshinfer.base.ids import SessionId
 from meshinfer.pipeline.grammars import REMEMBERED_SECONDS, GrammarPrepared, GrammarProcess, were_used
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.serving.text.grammar import grammar_of
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import write_tiny_text
+from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.model import TextModel
 from meshinfer.wire.records import GrammarReady, RunnerRecord, Sampling, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SessionStart, StepControl
 

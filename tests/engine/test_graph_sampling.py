@@ -10,7 +10,7 @@ import mlx.core as mx
 import pytest
 from gpu_path_kit import on_a_cpu, path
 
-from meshinfer.engine.sampling import SampleInput, SubmittedSamples, sample_tokens
+from meshinfer.engine.mlx.sampling import SampleInput, SubmittedSamples, sample_tokens
 from meshinfer.wire.records import Sampling
 
 SIZE = 1000

@@ -12,8 +12,8 @@ from test_gguf import TinyGguf, blocks_of
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.gguf import convert_gguf
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.gguf.convert import convert_gguf
 from meshinfer.models import engine_jobs
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull

@@ -14,7 +14,7 @@ from test_prompt_cache import GREEDY, PENALISED, prompt
 from meshinfer.engine.batching import MOST_PADDING_TOKENS, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import reported
-from meshinfer.pipeline.first_stage import max_step_tokens
+from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.wire.codec import encode
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, FrameKind
 from meshinfer.wire.records import OpenSession

@@ -1,4 +1,4 @@
-"""`engine.loader`: seats read only their own parameters, and damaged files are reported before MLX reads them."""
+"""`engine.mlx.loader`: seats read only their own parameters, and damaged files are reported before MLX reads them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from mlx.utils import tree_flatten
 from tiny_models import CONFIGS, VOCABULARY, config_of, make_model, write_model
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.engine import tensor_uses
-from meshinfer.engine.loader import check_runs, load_seat, open_model, parameters_of
-from meshinfer.engine.structure import NotSplittable
+from meshinfer.engine.mlx import tensor_uses
+from meshinfer.engine.mlx.loader import check_runs, load_seat, open_model, parameters_of
+from meshinfer.engine.mlx.structure import NotSplittable
 from meshinfer.models import tensors
 from meshinfer.models.filenames import WEIGHTS_INDEX
 from meshinfer.models.stored_ranges import StoredRanges

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from meshinfer.engine.cpu import build
-from meshinfer.engine.cpu.build import (
+from meshinfer.engine.mlx.cpu import build
+from meshinfer.engine.mlx.cpu.build import (
     MLX_DIRECTORY,
     UNITS,
     X86_LEVELS,
@@ -39,7 +39,7 @@ has_library = pytest.mark.skipif(REAL_LIBRARY is None, reason="the CPU kernels a
 
 PREPARE = """
 import json, os, resource, sys
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.platform import prepare_process
 assert "mlx.core" not in sys.modules and "mlx_lm" not in sys.modules, "too late"
 platform = prepare_process(build=BUILD, only_models=True)
 import mlx.core as mx

@@ -12,13 +12,13 @@ from resume_kit import INSTANCE, Origin, wanted
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.batching import Batcher, Forward
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.platform import prepare_process
-from meshinfer.engine.stepping import Stepper, as_tensors
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.first_stage import FirstStage, max_step_tokens
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.placement import DIRECT, Placement, Seat

@@ -16,11 +16,11 @@ from timed_pipeline import LARGE_MODEL, SMALL_MODEL, TimedPipeline, longest_wait
 from tiny_models import VOCABULARY
 
 from meshinfer.engine.batching import Forward, MicroBatches
-from meshinfer.engine.stepping import as_tensors
+from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.first_stage import FirstStage
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.wire.steps import StepControl
 
 

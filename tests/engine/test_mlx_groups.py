@@ -10,16 +10,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshinfer.pipeline import mlx_sums
+from meshinfer.pipeline import mlx_all_reduce as mlx_sums
 from meshinfer.topology.placement import JACCL
 
 RANKS = 3
 SUMS = """
 import sys, hashlib
-from meshinfer.engine.platform import prepare_process
+from meshinfer.engine.mlx.platform import prepare_process
 prepare_process()
 import mlx.core as mx
-from meshinfer.engine.mlx_groups import open_ring
+from meshinfer.engine.mlx.groups import open_ring
 rank, *addresses = sys.argv[1:]
 group = open_ring(int(rank), addresses)
 mx.random.seed(int(rank))

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from tiny_models import make_model
 
-from meshinfer.engine.next_step import NextStep
-from meshinfer.engine.stage import Stage
+from meshinfer.engine.mlx.next_step import NextStep
+from meshinfer.engine.mlx.stage import Stage
 
 
 @pytest.mark.skipif(mx.default_device().type != mx.DeviceType.cpu, reason="steps are prepared on a CPU only")

@@ -17,9 +17,9 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.slow_tokenizer import build_tokenizer
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer
 from meshinfer.models.own_code import DECISION, trust_code
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull

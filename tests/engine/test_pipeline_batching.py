@@ -1,4 +1,4 @@
-"""`engine.batching` and `engine.stepping`: tokens equal those of mlx-lm, and invalid steps are refused."""
+"""`engine.batching` and `engine.mlx.stepping`: tokens equal those of mlx-lm, and invalid steps are refused."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from local_pipeline import EARLY, LATE, LocalPipeline, steppers, whole
 from tiny_models import VOCABULARY, make_model
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.stepping import Stepper
-from meshinfer.engine.structure import Structure
+from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.structure import Structure
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import CacheOperation, StepControl
 

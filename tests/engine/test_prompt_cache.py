@@ -13,7 +13,7 @@ from mlx_lm.utils import load_tokenizer
 from resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, Origin, wanted
 from tiny_models import VOCABULARY
 
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.session_caches import shared_length
 from meshinfer.pipeline import completing
 from meshinfer.pipeline.channel import Channel

@@ -14,8 +14,8 @@ from mlx_lm.utils import load_model
 from tiny_models import config_of, make_model
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
 
 WIDE = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 64}
 AFFINE = {"group_size": 32, "bits": 4, "mode": "affine"}

@@ -16,8 +16,8 @@ from rank_threads import Meeting, load_rank, on_all_ranks
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine import describe
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx import describe
+from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.models.divided_tensors import read_range
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import MAX_ROW_PARTS, FilePieces, Piece, PieceIndex, make_index, with_checksums

@@ -16,14 +16,14 @@ from tiny_models import VOCABULARY
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine import stepping
-from meshinfer.engine.cache_table import Entry
-from meshinfer.engine.replay_log import ReplayLog
+from meshinfer.engine.mlx import stepping
+from meshinfer.engine.mlx.kv_cache import Entry
+from meshinfer.engine.mlx.replay_log import ReplayLog
 from meshinfer.engine.session_caches import SessionTable, Trace
 from meshinfer.pipeline.channel import Channel as PipelineChannel
-from meshinfer.pipeline.first_stage import FirstStage
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.pipeline.resuming import plan_resuming
+from meshinfer.pipeline.resume import plan_resuming
+from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.pipeline.waiting_sessions import MAX_WAITING, MAX_WAITING_RESUMED
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, RunnerRecord, Sampling, SessionFailed

@@ -1,4 +1,4 @@
-"""`engine.sampling`: tokens depend only on logits, settings, earlier tokens and index."""
+"""`engine.mlx.sampling`: tokens depend only on logits, settings, earlier tokens and index."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from mlx_lm.sample_utils import apply_min_p, apply_top_k, apply_top_p
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.sampling import SampleInput, needs_history, sample_tokens
+from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
 SIZE = 50

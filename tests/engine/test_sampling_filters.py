@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from resume_kit import FragilePipeline, Loss, wanted
 
+from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
+from meshinfer.engine.mlx.sampling_filters import weigh, with_dry_penalty
 from meshinfer.engine.prompt_lookup import PromptLookup
-from meshinfer.engine.sampling import SampleInput, needs_history, sample_tokens
-from meshinfer.engine.sampling_filters import weigh, with_dry_penalty
 from meshinfer.wire.records import Sampling
 
 

@@ -11,9 +11,9 @@ from resume_kit import FragilePipeline, sharp_model, wanted
 from tiny_models import VOCABULARY
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine import loader
-from meshinfer.engine.stage import Stage
-from meshinfer.engine.stepping import Stepper
+from meshinfer.engine.mlx import loader
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened

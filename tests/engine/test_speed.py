@@ -1,4 +1,4 @@
-"""`engine.speed`, `engine.memory_trial` and the job that runs them."""
+"""`engine.mlx.speed`, `engine.mlx.memory_trial` and the job that runs them."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tiny_models import write_model
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.cpu.captured_graph import has_captures
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import parameters_of
-from meshinfer.engine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
-from meshinfer.engine.platform import Platform, prepare_process, uses_gpu_path
-from meshinfer.engine.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
+from meshinfer.engine.mlx.cpu.captured_graph import has_captures
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import parameters_of
+from meshinfer.engine.mlx.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
+from meshinfer.engine.mlx.platform import Platform, prepare_process, uses_gpu_path
+from meshinfer.engine.mlx.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of

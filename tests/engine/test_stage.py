@@ -1,4 +1,4 @@
-"""`engine.stage` and `engine.structure`: a split model gives exactly the same logits as the whole one."""
+"""`engine.mlx.stage` and `engine.mlx.structure`: a split model gives exactly the same logits as the whole one."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from mlx_lm.models.cache import make_prompt_cache
 from tiny_models import CONFIGS, REFUSED, VOCABULARY, make_model
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine import stage as stage_module
-from meshinfer.engine.buffers import byte_count, from_bytes, spec_of, to_bytes
-from meshinfer.engine.graph import LazyGraph
-from meshinfer.engine.stage import Stage
-from meshinfer.engine.structure import NotSplittable, Structure, is_overridden
+from meshinfer.engine.mlx import stage as stage_module
+from meshinfer.engine.mlx.buffers import byte_count, from_bytes, spec_of, to_bytes
+from meshinfer.engine.mlx.graph import LazyGraph
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.structure import NotSplittable, Structure, is_overridden
 
 BATCH = 2
 LENGTHS = (9, 5, 1, 1, 1)

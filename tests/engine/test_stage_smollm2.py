@@ -11,9 +11,9 @@ import pytest
 from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
-from meshinfer.engine.sampling import SampleInput, sample_tokens
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.wire.records import Sampling
 
 QUESTION = "What is the capital of France?"

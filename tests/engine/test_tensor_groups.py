@@ -14,8 +14,8 @@ from pipeline_kit import plain_greedy
 from rank_threads import Meeting, greedy, load_rank, on_all_ranks
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.describe import describe_model
-from meshinfer.engine.loader import load_seat
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
 
 PROMPT = [5, 17, 3, 42, 8, 1, 90, 11]
 TOKENS = 6

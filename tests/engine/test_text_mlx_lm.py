@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from mlx_lm.tokenizer_utils import load
 
-from meshinfer.serving.text.mlx_lm_files import tokenizer_defaults
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.mlx_lm_files import tokenizer_defaults
+from meshinfer.text.model import TextModel
 
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"type": "object"}}}]
 CALL = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"a": 1}'}}
@@ -63,7 +63,7 @@ def test_settings_of_mlx_lm_are_read_from_its_source():
 
 def test_a_function_as_template_does_not_load_mlx(directory: Path):
     program = (
-        "import sys; from pathlib import Path; from meshinfer.serving.text.model import TextModel\n"
+        "import sys; from pathlib import Path; from meshinfer.text.model import TextModel\n"
         "TextModel.load(Path(sys.argv[1])).render_chat([{'role': 'user', 'content': 'x'}])\n"
         "assert 'mlx.core' not in sys.modules and 'mlx_lm' not in sys.modules"
     )

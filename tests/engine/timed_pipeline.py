@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.engine.session_caches import SessionTable
-from meshinfer.pipeline import first_stage
+from meshinfer.pipeline import scheduler as first_stage
 from meshinfer.pipeline.channel import Channel
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Frame

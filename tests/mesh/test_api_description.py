@@ -20,8 +20,8 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 
 from meshinfer.api.app import make_app
-from meshinfer.api.openapi import document
 from meshinfer.api.protocols import error_body
+from meshinfer.api.spec.openapi import document
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
 from meshinfer.testing.backend import FakeBackend

@@ -9,7 +9,7 @@ import trio
 from whole_agents import simulate
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.link_prober import ARRIVALS_APART_SECONDS
+from meshinfer.mesh.links.prober import ARRIVALS_APART_SECONDS
 from meshinfer.planning.workload import Constraints
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.topology.speed import LinkSpeed

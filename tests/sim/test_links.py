@@ -18,10 +18,10 @@ from trio.testing import MockClock
 from meshinfer.base.ids import NodeId
 from meshinfer.config import PROBE_BYTES_PER_HOUR
 from meshinfer.mesh.announcement import sign
-from meshinfer.mesh.far_links import MAX_WANTED, FarLinks
 from meshinfer.mesh.gossip import MAX_ANNOUNCED_LINKS, Gossip
-from meshinfer.mesh.link_plan import BURSTS_SECONDS
-from meshinfer.mesh.link_prober import LinkProber
+from meshinfer.mesh.links.far_links import MAX_WANTED, FarLinks
+from meshinfer.mesh.links.probe_plan import BURSTS_SECONDS
+from meshinfer.mesh.links.prober import LinkProber
 from meshinfer.mesh.neighbours import most_wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.view import View

@@ -21,7 +21,6 @@ from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import MAX_PLANNINGS, PlannerService
-from meshinfer.serving.requests import Waiting
 from meshinfer.serving.sessions.service import Sessions
 from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
@@ -30,6 +29,7 @@ from meshinfer.topology.card import LAST_EPOCH
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import COMMIT, LEASE, Deletion, Lease, LeaseAnswer, Place, SeatRef
+from meshinfer.wire.requests import Waiting
 
 
 def simulate(scenario: Callable[[Cluster], Awaitable[None]], count: int) -> None:

@@ -19,13 +19,13 @@ from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.placement.election import elect
-from meshinfer.serving.requests import Generated, GenerateRequest, Waiting
 from meshinfer.serving.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.placement import Seat
 from meshinfer.wire.messages import Lease, OpenChannel, Place, Placed, SeatRef
+from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
 
 seeds = st.integers(0, 2**32 - 1)
 few = settings(

@@ -12,7 +12,7 @@ from whole_agents import cluster_of_small_model, place, simulate
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.text import loading_ahead
+from meshinfer.serving import tokenizer_preload as loading_ahead
 from meshinfer.testing.cluster import Cluster
 
 

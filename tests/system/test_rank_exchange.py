@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from meshinfer.pipeline import rank_exchange
+from meshinfer.pipeline import all_reduce as rank_exchange
+from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
-from meshinfer.pipeline.rank_exchange import RankExchange
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial
 from meshinfer.wire.messages import ChannelOffer

@@ -8,11 +8,11 @@ import pytest
 from llguidance import LLMatcher
 from tokenizers import Tokenizer
 
-from meshinfer.serving.text.answer_grammar import answer_grammar
-from meshinfer.serving.text.grammar import grammar_of
-from meshinfer.serving.text.grammar_process import vocabulary_of
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer
+from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.grammar.process import vocabulary_of
+from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.model import TextModel
 
 TEXT = grammar_of("regex", "Paris|Rome")
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "object", "properties": {}}}}

@@ -1,4 +1,4 @@
-"""`api.guard`: which requests the API accepts."""
+"""`api.auth`: which requests the API accepts."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from starlette.datastructures import Headers
 
-from meshinfer.api.guard import Guard, is_loopback
-from meshinfer.api.origins import parse_origin
+from meshinfer.api.auth import Guard, is_loopback
+from meshinfer.api.cors import parse_origin
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshinfer.api.news import LOST_SECONDS, News
+from meshinfer.api.admin.notices import LOST_SECONDS, News
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport

@@ -1,4 +1,4 @@
-"""`api.placements`: placements survive the conversion to JSON and back, and invalid ones are refused."""
+"""`api.admin.placements`: placements survive the conversion to JSON and back, and invalid ones are refused."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.placements import placement_from_json, placement_to_json
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.topology.placement import Placement, Seat
 

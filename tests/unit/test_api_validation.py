@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.api.control import _parse_options, _PlaceOptions
+from meshinfer.api.admin.instances import _parse_options, _PlaceOptions
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.openai_chat import ChatBody, parse_chat, to_ask
+from meshinfer.api.openai.chat import ChatBody, parse_chat, to_ask
 
 CHAT: dict[str, Any] = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hi"}]}
 OPTIONS: dict[str, Any] = {"model_id": "fake/tiny"}

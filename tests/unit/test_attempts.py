@@ -11,7 +11,6 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.placement.eviction import MemoryInUse
-from meshinfer.serving.requests import GenerateRequest, NotReady
 from meshinfer.serving.sessions.attempts import (
     FAILING_SECONDS,
     MAX_FAILURES,
@@ -22,6 +21,7 @@ from meshinfer.serving.sessions.attempts import (
     Pause,
 )
 from meshinfer.wire.records import Sampling, Token
+from meshinfer.wire.requests import GenerateRequest, NotReady
 
 FULL = Workload(512, 4)
 REQUEST = GenerateRequest(SessionId("s"), ModelId("tiny"), (1, 2), 30, (), Sampling(seed=7), FULL)

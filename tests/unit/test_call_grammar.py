@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 
-from meshinfer.serving.text.call_format import COMMON_FORMAT, HARMONY, CallFormat, format_for
-from meshinfer.serving.text.call_grammar import call_rules
-from meshinfer.serving.text.lark import Lark
+from meshinfer.text.grammar.lark import Lark
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
+from meshinfer.text.tool_calls.grammar import call_rules
 
 PARSERS = (
     "json_tools", "qwen3_coder", "glm47", "longcat", "minimax_m2", "minicpm5", "muse_spark", "pythonic", "gemma4",

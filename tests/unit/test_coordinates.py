@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.coordinates import Coordinates, at_origin
+from meshinfer.mesh.links.coordinates import Coordinates, at_origin
 from meshinfer.mesh.neighbours import wanted
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.phantoms import SMALL_PHANTOMS, SOFTWARE_SECONDS, Phantom, forty_sites

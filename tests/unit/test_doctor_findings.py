@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.api.recent_warnings import KEPT_WARNINGS, RecentWarnings
+from meshinfer.api.admin.recent_warnings import KEPT_WARNINGS, RecentWarnings
 from meshinfer.cli.doctor.machine import clock, disk, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
 from meshinfer.cli.doctor.power import minutes_of_gnome, minutes_of_macos

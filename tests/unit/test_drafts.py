@@ -5,7 +5,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from meshinfer.api.placements import placement_from_json, placement_to_json
+from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB

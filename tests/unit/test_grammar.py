@@ -1,4 +1,4 @@
-"""`serving.text.grammar`: what JSON schemas, regular expressions and Lark grammars allow, and which are refused."""
+"""`text.grammar.compiler`: what JSON schemas, regular expressions and Lark grammars allow, and which are refused."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.base.errors import BadInput
-from meshinfer.serving.text.grammar import MAX_SOURCE_CHARS, grammar_of, with_deep_stack
+from meshinfer.text.grammar.compiler import MAX_SOURCE_CHARS, grammar_of, with_deep_stack
 
 PERSON = {
     "type": "object",

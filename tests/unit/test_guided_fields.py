@@ -8,8 +8,8 @@ import pytest
 
 from meshinfer.api.dialect import AnswerFormat, RequestFacts
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.openai_chat import adapt_chat
-from meshinfer.api.openai_completions import adapt_completion
+from meshinfer.api.openai.chat import adapt_chat
+from meshinfer.api.openai.completions import adapt_completion
 
 SCHEMA = {"type": "object"}
 BY_SCHEMA = AnswerFormat("json_schema", '{"type":"object"}')

@@ -5,7 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.mesh.link_plan import (
+from meshinfer.mesh.links.path_estimate import Path
+from meshinfer.mesh.links.probe_budget import WINDOW_SECONDS, ProbeBudget
+from meshinfer.mesh.links.probe_plan import (
     BURSTS_SECONDS,
     DOUBT_SECONDS,
     LOST_SECONDS,
@@ -15,8 +17,6 @@ from meshinfer.mesh.link_plan import (
     candidate_hosts,
     next_job,
 )
-from meshinfer.mesh.path_estimate import Path
-from meshinfer.mesh.probe_budget import WINDOW_SECONDS, ProbeBudget
 from meshinfer.topology.link import CHANNEL_PROBE_BYTES, Link, off_the_wire
 from meshinfer.transport.arrivals import Arrival, Arrivals
 

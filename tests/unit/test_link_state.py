@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.link_state import LinkInputs, LinkState
-from meshinfer.mesh.path_estimate import DEGRADED_AFTER_SECONDS
+from meshinfer.mesh.links.path_estimate import DEGRADED_AFTER_SECONDS
+from meshinfer.mesh.links.state import LinkInputs, LinkState
 from meshinfer.topology.link import CHANNEL_PROBE_BYTES, Link
 from meshinfer.wire.messages import LinkReport
 

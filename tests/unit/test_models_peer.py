@@ -20,9 +20,9 @@ from meshinfer.models.sources.peer import CHUNK_BYTES, cancellable, fetch_from_p
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
 from meshinfer.serving.model_files.files import ModelFiles
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer, write_tiny_text
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
 

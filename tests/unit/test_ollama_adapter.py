@@ -1,4 +1,4 @@
-"""`api.ollama_request` and `api.ollama_response`: parsing of request bodies, and the exact form of responses."""
+"""`api.ollama.request` and `api.ollama.response`: parsing of request bodies, and the exact form of responses."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ import pytest
 
 from meshinfer.api.dialect import AnswerFormat, Choice, Ended, RequestFacts, TextPiece, Timing, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.ollama_details import capabilities, details
-from meshinfer.api.ollama_request import DEFAULT_SAMPLING, parse_chat, parse_generate
-from meshinfer.api.ollama_response import adapt_ollama_chat, adapt_ollama_generate
+from meshinfer.api.ollama.details import capabilities, details
+from meshinfer.api.ollama.request import DEFAULT_SAMPLING, parse_chat, parse_generate
+from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.planning.model_card import LayerCard, TensorBytes
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.answer import TextDelta, ToolCall
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.completion import TextDelta, ToolCall
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
 
 HELLO = [{"role": "user", "content": "hello"}]
 CHAT: dict[str, Any] = {"model": "fake/tiny", "messages": HELLO}

@@ -1,4 +1,4 @@
-"""`api.openai_chat`: parsing of request bodies, and the exact form of responses."""
+"""`api.openai.chat`: parsing of request bodies, and the exact form of responses."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from openai.types.chat import completion_create_params
 
 from meshinfer.api.dialect import AnswerFormat, Choice, Ended, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.openai_chat import ChatBody, ChatDialect, parse_chat, to_ask
-from meshinfer.api.openai_fields import IGNORED, NOT_SERVED
+from meshinfer.api.openai.chat import ChatBody, ChatDialect, parse_chat, to_ask
+from meshinfer.api.openai.fields import IGNORED, NOT_SERVED
 from meshinfer.base.errors import NoRoom, UnknownModel
-from meshinfer.serving.requests import Generated, Waiting
-from meshinfer.serving.text.answer import TextDelta
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.completion import TextDelta
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated, Waiting
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hi"}]}
 TOOL: dict[str, Any] = {"type": "function", "function": {"name": "f"}}

@@ -1,4 +1,4 @@
-"""`api.openai_completions`: parsing of request bodies, and the exact form of responses."""
+"""`api.openai.completions`: parsing of request bodies, and the exact form of responses."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from openai.types import completion_create_params
 
 from meshinfer.api.dialect import Choice, Ended, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.openai_completions import CompletionBody, CompletionDialect, parse_completion
-from meshinfer.api.openai_fields import IGNORED, NOT_SERVED
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.answer import TextDelta
-from meshinfer.serving.text.model import TextModel
+from meshinfer.api.openai.completions import CompletionBody, CompletionDialect, parse_completion
+from meshinfer.api.openai.fields import IGNORED, NOT_SERVED
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.completion import TextDelta
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "prompt": "once"}
 MODEL = TextModel(tiny_tokenizer(), None, {}, (), None, "secret")

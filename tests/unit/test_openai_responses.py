@@ -9,12 +9,12 @@ import pytest
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationInput, RequestFacts, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, NotFound, UnsupportedParameter
-from meshinfer.api.openai_responses import ResponsesApi
-from meshinfer.api.responses_memory import Remembered, ResponseMemory
+from meshinfer.api.openai.responses.request import ResponsesApi
+from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
 from meshinfer.base.errors import PeerLost
-from meshinfer.serving.text.answer import TextDelta, ToolCall
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.completion import TextDelta, ToolCall
+from meshinfer.text.model import TextModel
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "input": "hello"}
 FACTS = RequestFacts("0123456789abcdef" * 2, 1)

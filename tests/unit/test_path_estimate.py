@@ -7,7 +7,7 @@ import statistics
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.mesh.path_estimate import (
+from meshinfer.mesh.links.path_estimate import (
     DEGRADED_AFTER_SECONDS,
     DISAGREE,
     FAILURES_TO_LOSE,

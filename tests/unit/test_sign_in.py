@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from starlette.datastructures import Headers
 
-from meshinfer.api.guard import Guard
+from meshinfer.api.auth import Guard
 from meshinfer.api.sign_in import COOKIE_SECONDS, LINK_SECONDS, SignInCookies
 from meshinfer.config import Settings
 

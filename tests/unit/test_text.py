@@ -14,8 +14,6 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, pre_tokenizers
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.serving.text.chat_template import ChatTemplate, Shield
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import (
     CHAT_TEMPLATE,
     SPECIAL_TOKENS,
@@ -23,6 +21,8 @@ from meshinfer.testing.text import (
     tiny_tokenizer,
     write_tiny_text,
 )
+from meshinfer.text.chat_template import ChatTemplate, Shield
+from meshinfer.text.model import TextModel
 
 
 @pytest.fixture(scope="module")

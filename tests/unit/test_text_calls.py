@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.answer import TextAnswer, TextDelta
-from meshinfer.serving.text.call_format import CallFormat, format_for
-from meshinfer.serving.text.chat_template import ChatTemplate
-from meshinfer.serving.text.model import TextModel
-from meshinfer.serving.text.own_formats import OWN_FORMATS
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text.completion import TextAnswer, TextDelta
+from meshinfer.text.model import TextModel
+from meshinfer.text.tool_calls.formats import CallFormat, format_for
+from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
+from meshinfer.wire.requests import Generated
 
 PARSERS = (
     *("json_tools", "qwen3_coder", "glm47", "longcat", "minimax_m2", "minicpm5", "muse_spark", "pythonic", "gemma4"),

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from tokenizers import Tokenizer
 
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.answer import TextAnswer
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.completion import TextAnswer
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
 
 
 def _tokenizer() -> Tokenizer:

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from meshinfer.serving.requests import Generated
-from meshinfer.serving.text.answer import TextAnswer
-from meshinfer.serving.text.detokeniser import Detokeniser, TokenBytes
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer
+from meshinfer.text.completion import TextAnswer
+from meshinfer.text.detokeniser import Detokeniser, TokenBytes
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
 
 
 def _metaspace() -> Tokenizer:

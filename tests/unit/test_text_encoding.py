@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.serving.text import word_finder
-from meshinfer.serving.text.chat_template import ChatTemplate
-from meshinfer.serving.text.encoding import PIECE_CHARS, PromptTooLong
-from meshinfer.serving.text.model import TextModel
-from meshinfer.serving.text.word_finder import WordFinder
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text import word_finder
+from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text.encoding import PIECE_CHARS, PromptTooLong
+from meshinfer.text.model import TextModel
+from meshinfer.text.word_finder import WordFinder
 
 TEMPLATE = ChatTemplate("{% for m in messages %}{{ m.content }}{% endfor %}", {}, datetime.now)
 MODEL = TextModel(tiny_tokenizer(), TEMPLATE, {}, (), None, "secret")

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer.serving.text.chat_template import ChatTemplate
-from meshinfer.serving.text.model import TextModel
 from meshinfer.testing.text import tiny_tokenizer
+from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text.model import TextModel
 
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "é", "parameters": {"type": "object"}}}]
 CALLS = [

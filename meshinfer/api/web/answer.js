@@ -3,7 +3,7 @@
 import { ApiError, events, send } from "./api.js";
 import { currentRoute, finalRoute, lostFrom, rerouted } from "./route.js";
 
-/** What the comments of a stream mean (serving/requests.py, `Waiting`). */
+/** What the comments of a stream mean (wire/requests.py, `Waiting`). */
 export const PHASES = {
   planning: "Choosing nodes",
   placing: "Reserving memory",

@@ -61,7 +61,7 @@ def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
 
 def _cpu_build() -> metadata.Distribution:
     """The package mlx-cpu from the engine's cache: the installed one has lost its library to the CUDA build."""
-    command = [sys.executable, "-P", "-m", "meshinfer.engine.cuda", "--cpu-build"]
+    command = [sys.executable, "-P", "-m", "meshinfer.engine.mlx.cuda", "--cpu-build"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     for distribution in metadata.distributions(name="mlx-cpu", path=[done.stdout]) if done.returncode == 0 else ():
         return distribution
@@ -138,8 +138,8 @@ def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tup
 def _kernels() -> dict[str, bytes]:
     """The CPU kernels that this machine has compiled, since the other one may have no compiler."""
     with tempfile.TemporaryDirectory() as scratch:
-        subprocess.run([sys.executable, "-P", "-m", "meshinfer.engine.cpu.build", scratch], check=False)
-        return {f"meshinfer/engine/cpu/{file.name}": file.read_bytes() for file in Path(scratch).iterdir()}
+        subprocess.run([sys.executable, "-P", "-m", "meshinfer.engine.mlx.cpu.build", scratch], check=False)
+        return {f"meshinfer/engine/mlx/cpu/{file.name}": file.read_bytes() for file in Path(scratch).iterdir()}
 
 
 def _any_python(script: bytes) -> bytes:

@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 ENGINE_ANSWER_SECONDS = 600.0
 """For a fresh process to import MLX: 2 s, longer from a cold disk or on a busy machine. The first one on a Linux machine
 without a GPU also compiles the CPU kernels, which takes half a minute on two free cores."""
-KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "cpu"
+KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "mlx" / "cpu"
 _NOTICE_SECONDS = 5.0
 _TRY_AGAIN = f"run it again; see {' '.join(engine_command('accelerator'))}"
 

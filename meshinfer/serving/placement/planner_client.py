@@ -53,10 +53,10 @@ from meshinfer.serving.placement.remembered_loads import RememberedLoads
 from meshinfer.serving.placement.repairs import Repairs
 from meshinfer.serving.placement.unseen_nodes import STRANGER_SECONDS
 from meshinfer.serving.reachability import while_within_reach, within_reach
-from meshinfer.serving.requests import NotReady, Waiting
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import PLACE, Place, Placed
+from meshinfer.wire.requests import NotReady, Waiting
 
 log = logging.getLogger(__name__)
 

@@ -27,11 +27,11 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.requests import NotReady
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place, Placed
+from meshinfer.wire.requests import NotReady
 
 log = logging.getLogger(__name__)
 

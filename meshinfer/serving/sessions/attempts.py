@@ -25,8 +25,8 @@ from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, U
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.placement.eviction import MemoryInUse
-from meshinfer.serving.requests import GenerateRequest, NotReady
 from meshinfer.serving.sessions.token_log import TokenLog
+from meshinfer.wire.requests import GenerateRequest, NotReady
 
 PLACING_TRIES = 3
 """If this many instances in a row do not become ready, the reason of the last one counts. The second may use another node,

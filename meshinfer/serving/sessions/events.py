@@ -8,7 +8,7 @@ from __future__ import annotations
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.serving.requests import Finished, GenerateEvent, GenerationFailed
+from meshinfer.wire.requests import Finished, GenerateEvent, GenerationFailed
 
 
 class EventStream:

@@ -16,12 +16,12 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NodeLeaving,
 from meshinfer.base.ids import SessionId
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.requests import GenerateRequest, GenerationFailed
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.warm_instances import WarmInstances
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.requests import GenerateRequest, GenerationFailed
 
 log = logging.getLogger(__name__)
 

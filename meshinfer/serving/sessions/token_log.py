@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from meshinfer.base.errors import PeerLost
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.requests import GenerationFailed
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.records import Token
+from meshinfer.wire.requests import GenerationFailed
 
 
 @dataclass(slots=True)

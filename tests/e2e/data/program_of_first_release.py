@@ -12,6 +12,7 @@ from pathlib import Path
 import httpx
 from meshinfer.mesh.edge import Edge
 from meshinfer.serving.election import elect
+from meshinfer.serving.text import TextModel
 
 from meshinfer.base.errors import MeshinferError, NoRoom, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
@@ -20,7 +21,6 @@ from meshinfer.config import Settings
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.text import TextModel
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat

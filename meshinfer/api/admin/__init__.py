@@ -1,0 +1,1 @@
+"""Routes that inspect and control the mesh: instances, pulls, events, health and metrics."""

@@ -1,0 +1,165 @@
+"""POST /bench/completions: prompts and answers of exact lengths, with the time of every token. Pure.
+
+The request is handled like a chat completion, from admission to detokenising, with three differences: the prompt is given
+as a number of tokens or as token ids, end-of-sequence tokens do not end the answer, and each step gives one token.
+
+    {"model": "smollm2-135m", "prompt_tokens": 512, "output_tokens": 128}
+
+In the result, `token_seconds` is when each token reached this node, in seconds since the start of the session. With
+`"stream": true` the result is the last event, after one event for each piece of text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from meshinfer.api.dialect import (
+    AnswerEnd,
+    Choice,
+    Dialect,
+    Ended,
+    ExactPrompt,
+    GenerationInput,
+    RequestFacts,
+    TextPiece,
+    Timing,
+    Usage,
+)
+from meshinfer.api.errors import BadParameter, openai_body
+from meshinfer.api.request_fields import Int, model_id_of
+from meshinfer.api.spec.endpoints import EVENTS, JSON, described
+from meshinfer.api.spec.generation_schemas import BenchResult
+from meshinfer.api.sse import CONTENT_TYPE, DONE, comment, data_event, to_json
+from meshinfer.api.validation import bad_parameter
+from meshinfer.base.errors import MeshinferError
+from meshinfer.text.interface import TextSide
+from meshinfer.wire.requests import Waiting
+
+MAX_PROMPT_TOKENS = 2**22
+"""The limit of `wire.records.OpenSession`."""
+
+
+class BenchBody(BaseModel):
+    """The request body."""
+
+    model_config = ConfigDict(extra="forbid", strict=True, frozen=True, hide_input_in_errors=True)
+
+    model: Annotated[str, Field(min_length=1, max_length=256)]
+    prompt_tokens: Annotated[Int, Field(ge=1, le=MAX_PROMPT_TOKENS)] | None = None
+    """Use this many random tokens."""
+    prompt_ids: (
+        Annotated[
+            list[Annotated[Int, Field(ge=0, lt=2**31)]],
+            # With an error for each of a million values, a refusal would take seconds.
+            Field(min_length=1, max_length=MAX_PROMPT_TOKENS, fail_fast=True),
+        ]
+        | None
+    ) = None
+    """Use these token ids; instead of `prompt_tokens`."""
+    output_tokens: Annotated[Int, Field(ge=1, lt=2**31)]
+    seed: Annotated[Int, Field(ge=0, lt=2**63)] | None = None
+    """Seed for the prompt and for sampling. Random if not given."""
+    temperature: Annotated[float, Field(ge=0, le=10)] = 0.0
+    stream: bool = False
+    guesses: bool = False
+    """Let steps check guessed tokens, as in a chat. The answer to a random prompt often repeats itself, and then seems fast."""
+
+
+def parse_bench(body: Mapping[str, Any]) -> BenchBody:
+    """Parse the request body.
+
+    Raises:
+        BadParameter: a field is wrong, missing or unknown. The error names the first one.
+    """
+    try:
+        parsed = BenchBody.model_validate({key: value for key, value in body.items() if value is not None})
+    except ValidationError as error:
+        raise bad_parameter(error) from None
+    if (parsed.prompt_tokens is None) == (parsed.prompt_ids is None):
+        raise BadParameter(
+            "prompt_tokens", "a request needs exactly one prompt", expected="'prompt_tokens' or 'prompt_ids'"
+        )
+    return parsed
+
+
+def to_exact_ask(body: BenchBody) -> GenerationInput:
+    """Convert the body to a protocol-independent request.
+
+    Raises:
+        UnknownModel: this is not a valid model name.
+    """
+    return GenerationInput(
+        model_id=model_id_of(body.model),
+        messages=(),
+        max_new_tokens=body.output_tokens,
+        seed=body.seed,
+        sampling={"temperature": body.temperature},
+        exact_prompt=ExactPrompt(tuple(body.prompt_ids or ()), body.prompt_tokens or 0, body.guesses),
+    )
+
+
+@described(body=BenchBody, answer=BenchResult, media_types=(JSON, EVENTS))
+def adapt_bench(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
+    """Generate an answer of an exact length, and measure the time of each token."""
+    del facts
+    parsed = parse_bench(body)
+    return to_exact_ask(parsed), BenchDialect(parsed)
+
+
+class BenchDialect:
+    """Encodes the response to one measurement."""
+
+    content_type = CONTENT_TYPE
+
+    def __init__(self, body: BenchBody) -> None:
+        self.stream = body.stream
+        self._ended: Ended | None = None
+
+    # --- streamed -------------------------------------------------------------------------------
+
+    def begin(self, usage: Usage) -> bytes:
+        del usage
+        return b""
+
+    def piece(self, piece: TextPiece, model: TextSide) -> bytes:
+        del model
+        return data_event({"text": piece.delta.text, "tokens": len(piece.delta.tokens)})
+
+    def ended(self, ended: Ended) -> bytes:
+        self._ended = ended
+        return b""
+
+    def complete(self, usage: Usage) -> bytes:
+        assert self._ended is not None
+        return data_event(_result(usage, self._ended.reason, self._ended.timing)) + DONE
+
+    def failed(self, error: MeshinferError) -> bytes:
+        return data_event(openai_body(error))
+
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
+
+    # --- whole ----------------------------------------------------------------------------------
+
+    def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
+        del model
+        (choice,) = choices
+        return to_json(_result(usage, choice.reason, choice.timing))
+
+    def error_body(self, error: MeshinferError) -> bytes:
+        return to_json(openai_body(error))
+
+
+def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:
+    return {
+        "prompt_tokens": usage.prompt_tokens,
+        "output_tokens": usage.completion_tokens,
+        "finish_reason": reason,
+        # On this node's monotonic clock, so that concurrent answers can be compared.
+        "started_at_seconds": timing.started_at,
+        "token_seconds": [round(at - timing.started_at, 6) for at in timing.token_times],
+        "node_ids": list(timing.node_ids),
+    }

@@ -1,0 +1,48 @@
+"""Health checks and metrics."""
+
+from __future__ import annotations
+
+import trio
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from meshinfer.api.admin.metrics import Metrics
+from meshinfer.api.backend import Backend
+from meshinfer.api.spec.endpoints import described
+
+# Time limit for the readiness check. Load balancers usually wait 5 s.
+READY_SECONDS = 2.0
+
+
+class HealthApi:
+    """GET /healthz (the event loop runs), /readyz (the node can generate), /metrics."""
+
+    def __init__(self, backend: Backend, metrics: Metrics) -> None:
+        self._backend = backend
+        self._metrics = metrics
+
+    def routes(self) -> list[Route]:
+        return [Route("/healthz", self._health), Route("/readyz", self._ready), Route("/metrics", self._text)]
+
+    @described(answer=dict[str, str])
+    async def _health(self, request: Request) -> Response:
+        """200 while the event loop runs."""
+        del request
+        return JSONResponse({"status": "ok"})
+
+    @described(answer=dict[str, str], others={503: dict[str, str]})
+    async def _ready(self, request: Request) -> Response:
+        """200 if this node can generate; 503 with a reason if not."""
+        del request
+        ready, why = False, f"the generation path did not answer within {READY_SECONDS:.0f} s"
+        with trio.move_on_after(READY_SECONDS):
+            ready, why = await self._backend.ready()
+        body = {"status": "ready"} if ready else {"status": "not ready", "reason": why}
+        return JSONResponse(body, 200 if ready else 503)
+
+    @described(media_types=("text/plain",))
+    async def _text(self, request: Request) -> Response:
+        """Prometheus metrics."""
+        del request
+        return Response(self._metrics.text(), media_type=None, headers={"content-type": self._metrics.content_type})

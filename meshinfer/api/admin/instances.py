@@ -1,0 +1,500 @@
+"""Endpoints to inspect and control the mesh: topology, previews and instances.
+
+A call that changes something responds when the change is complete: with 201 and the instance, or with a refusal and its
+numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict, replace
+from typing import Annotated, Any, Literal, NotRequired
+
+import trio
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from starlette.datastructures import QueryParams
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.admin.node_names import node_named
+from meshinfer.api.admin.placements import placement_from_json, placement_to_json
+from meshinfer.api.admin.previews import (
+    declined_to_json,
+    download_to_json,
+    layers_to_json,
+    losses_to_json,
+    preview_to_json,
+    refusal_to_json,
+)
+from meshinfer.api.admin.pulling import take_found_model
+from meshinfer.api.admin.schemas import (
+    DeletedInstance,
+    ForgottenLoad,
+    InstanceAnswer,
+    InstancesAnswer,
+    LatestPlacements,
+    LossesAnswer,
+    PreviewsAnswer,
+    StateAnswer,
+    TopologyAnswer,
+)
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.errors import BadParameter, headers_of, openai_body
+from meshinfer.api.generation import usual_context
+from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.model_names import mesh_name
+from meshinfer.api.models import entry_to_json
+from meshinfer.api.spec.endpoints import described
+from meshinfer.api.validation import bad_parameter, what_is
+from meshinfer.base.errors import (
+    BadInput,
+    DeadlineExceeded,
+    MeshinferError,
+    NoRoom,
+    Refused,
+    UnknownInstance,
+    UnknownModel,
+)
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.units import parse_bytes, parse_rate
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import parse_model_name
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Preview
+from meshinfer.planning.pool_sizes import pool_sizes
+from meshinfer.planning.workload import Constraints, Objective, Workload
+from meshinfer.serving.instances import Instance
+from meshinfer.text.text_process import vocabulary_difference
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy
+from meshinfer.wire.messages import Place
+
+MOST_SHOWN = 256
+"""Placements of previews that are remembered; one takes about 2 KB."""
+
+# Fields of a preview. They are accepted, and ignored except for the placement, so that a preview can be posted
+# unchanged.
+_PREVIEW_KEYS = frozenset(
+    (
+        *("model_id", "sharding", "instance_meta", "memory_delta_by_node", "memory", "nodes", "seats", "error"),
+        *("constraint", "predicted_hop_seconds", "binds", "reason", "topology_digest", "placement", "prediction"),
+        "fetches",
+        "replace",
+        "remember",
+    )
+)
+
+_MAX_BODY_BYTES = 2**20
+"""Enough for a preview with the most seats."""
+
+
+class _PlaceOptions(BaseModel):
+    """A model to place, and what to reserve for it. The values are strings if they come from a query."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True, protected_namespaces=())
+
+    model_id: Annotated[str, Field(min_length=1, max_length=256)]
+    context: Annotated[int, Field(ge=1, lt=2**31)] | None = None
+    concurrency: Annotated[int, Field(ge=1, le=4096)] | None = None
+    prompt_tokens: Annotated[int, Field(ge=1, lt=2**31)] | None = None
+    output_tokens: Annotated[int, Field(ge=1, lt=2**31)] | None = None
+    objective: Objective | None = None
+    draft: Annotated[str, Field(min_length=1, max_length=256)] | None = None
+    """A small model with the same vocabulary, which guesses the next tokens."""
+    strategy: Strategy | None = None
+    """Only placements of this kind: a `pipeline`, one group of nodes that share every layer (`tensor`), or a `hybrid`."""
+    activations: Literal["exact", "bf16", "int8", "auto"] | None = None
+    """How stages send activations: less precision takes less time on slow links, and can change tokens."""
+    channel: Literal["direct", ChannelKind] | None = None
+    """Only placements over this channel: `direct` (the same as `libp2p`), or one of MLX's own, which are not
+    encrypted."""
+    nodes: Annotated[list[str], Field(max_length=256)] = []
+    """Node ids or names."""
+    exclude: Annotated[list[str], Field(max_length=256)] = []
+    layers: Annotated[list[str], Field(max_length=256)] = []
+    """`node=n`: put n layers on this node."""
+    memory_limits: Annotated[list[str], Field(max_length=256)] = []
+    """`node=8GiB`: use at most this much memory of this node."""
+    replace: bool = False
+    """If the model runs with another placement, change that one instead of adding one. If that is refused, it stays."""
+    remember: bool = False
+    """Load the model so again after a restart of this node, until it is unloaded."""
+
+
+class _PreviewQuery(_PlaceOptions):
+    download_rate: str | None = None
+    """Such as `50MB/s`: predict the download at this rate."""
+
+
+class _WithPlacement(TypedDict):
+    """A preview, or this part of it. `replace` and `remember` are as in `_PlaceOptions`."""
+
+    placement: Placement
+    replace: NotRequired[bool]
+    remember: NotRequired[bool]
+
+
+class ControlApi:
+    """GET /node_id, /topology and /state; previews; instances."""
+
+    def __init__(self, backend: Backend, settings: Settings) -> None:
+        self._backend = backend
+        self._settings = settings
+        self._shown: OrderedDict[str, Placement] = OrderedDict()
+        """By id: the placements of the latest previews. Their ids depend on all options, so a client that has only an id
+        could not find them again."""
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/node_id", self._node_id),
+            Route("/topology", self._topology),
+            Route("/topology/losses", self._losses),
+            Route("/state", self._state),
+            Route("/instance/previews", self._previews),
+            Route("/instance/previews/latest", self._latest),
+            Route("/instance", self._instances, methods=["GET"]),
+            Route("/instance", self._place, methods=["POST"]),
+            Route("/instance/{instance_id}", self._instance, methods=["GET"]),
+            Route("/instance/{instance_id}", self._delete, methods=["DELETE"]),
+            Route("/loads/{model_id:path}", self._forget, methods=["DELETE"]),
+        ]
+
+    @described(answer=str)
+    async def _node_id(self, request: Request) -> Response:
+        """The id of this node."""
+        del request
+        return JSONResponse(self._backend.node_id)
+
+    @described(answer=TopologyAnswer)
+    async def _topology(self, request: Request) -> Response:
+        """Live nodes and the links between them."""
+        del request
+        return await json_made_in_thread(self._backend.topology().to_json)
+
+    @described(answer=LossesAnswer)
+    async def _losses(self, request: Request) -> Response:
+        """By node, the models and instances that would be lost with it; and the layers that no live node has."""
+        del request
+        found = await self._backend.losses()
+        return await json_made_in_thread(
+            lambda: {"losses": losses_to_json(found.of_nodes), "lost_layers": layers_to_json(found.lost_layers)}
+        )
+
+    @described(answer=StateAnswer)
+    async def _state(self, request: Request) -> Response:
+        """Everything that this node knows about the mesh, without prompts and secrets."""
+        del request
+        topology, instances = self._backend.topology(), self._backend.instances()
+        runners, models = self._backend.runners(), self._backend.models()
+        return await json_made_in_thread(
+            lambda: {
+                "node_id": self._backend.node_id,
+                "topology": topology.to_json(),
+                "instances": [instance_to_json(instance) for instance in instances],
+                "runners": [asdict(runner) for runner in runners],
+                "models": [entry_to_json(entry) for entry in models],
+            }
+        )
+
+    @described(answer=PreviewsAnswer, query=_PreviewQuery)
+    async def _previews(self, request: Request) -> Response:
+        """Every placement of a model with its prediction, and every refusal."""
+        query = _query_to_object(request.query_params)
+        stated_rate = _parse_rate(query.pop("download_rate", None))
+        options = _parse_options(query)
+        places = await self._places_for(options, self._backend.card_for_plan)
+        place, preview = await self._best_of(places)
+        model_id = place.model_id
+        for plan in preview.plans:
+            self._shown[plan.placement.placement_id] = plan.placement
+            self._shown.move_to_end(plan.placement.placement_id)
+        while len(self._shown) > MOST_SHOWN:
+            self._shown.popitem(last=False)
+        return await json_made_in_thread(
+            lambda: {
+                "previews": preview_to_json(model_id, preview),
+                "declined": [declined_to_json(declined) for declined in preview.declined],
+                "losses": losses_to_json(preview.losses),
+                "download": preview.download and download_to_json(preview.download, stated_rate),
+                "evicts": list(preview.evicts),
+            }
+        )
+
+    @described(answer=LatestPlacements)
+    async def _latest(self, request: Request) -> Response:
+        """Placements that this node has shown in previews, the latest last."""
+        del request
+        placements = list(self._shown.values())
+        return await json_made_in_thread(lambda: {"placements": [placement_to_json(each) for each in placements]})
+
+    @described(answer=InstancesAnswer)
+    async def _instances(self, request: Request) -> Response:
+        """All instances, with the state of each seat."""
+        del request
+        found = self._backend.instances()
+        return await json_made_in_thread(lambda: {"instances": [instance_to_json(instance) for instance in found]})
+
+    @described(answer=InstanceAnswer)
+    async def _instance(self, request: Request) -> Response:
+        """An instance, with the state of each seat."""
+        named = request.path_params["instance_id"]
+        for instance in self._backend.instances():
+            if instance.instance_id == named:
+                return JSONResponse(instance_to_json(instance))
+        raise UnknownInstance(
+            f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
+        )
+
+    @described(answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
+    async def _place(self, request: Request) -> Response:
+        """Place a model: as the planner chooses, or as in a preview."""
+        body = await read_json_object(request, min(_MAX_BODY_BYTES, self._settings.api_body_limit_bytes))
+        try:
+            places = await self._places_from(body)
+        except BadParameter as error:
+            # 422, because the body is valid JSON but its content is invalid.
+            return JSONResponse(openai_body(error), 422, headers_of(error))
+        place = places[0]
+        deadline = self._settings.request_deadline_seconds or self._settings.request_stall_seconds or math.inf
+        try:
+            with trio.fail_after(deadline):
+                place = (await self._best_of(places))[0] if places[1:] else places[0]
+                instance = await self._backend.place(place)
+        except (NoRoom, Refused) as error:
+            refusals = await self._refusals(place)
+            return JSONResponse({**openai_body(error), "refusals": refusals}, 409, headers_of(error))
+        except trio.TooSlowError:
+            raise DeadlineExceeded(f"not placed after {deadline:.0f} s", do="GET /instance shows its state") from None
+        if body.get("remember"):
+            await self._backend.remember(place)
+        return JSONResponse(instance_to_json(instance), 201, {"location": f"/instance/{instance.instance_id}"})
+
+    @described(answer=DeletedInstance)
+    async def _delete(self, request: Request) -> Response:
+        """Free an instance's memory on all nodes."""
+        deleted = await self._backend.delete(InstanceId(request.path_params["instance_id"]))
+        return JSONResponse(
+            {
+                "instance_id": deleted.instance_id,
+                "freed_bytes": deleted.freed_bytes,
+                # These nodes keep the memory until they learn of the deletion.
+                "unconfirmed": list(deleted.unconfirmed),
+            }
+        )
+
+    @described(answer=ForgottenLoad)
+    async def _forget(self, request: Request) -> Response:
+        """Do not load a model again after a restart of this node, and forget the options of its load."""
+        model_id = ModelId(request.path_params["model_id"])
+        return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
+
+    async def _best_of(self, places: Sequence[Place]) -> tuple[Place, Preview]:
+        """The one of `places` that a request would get, with its preview. If none fits, the refusal of one full context.
+
+        A smaller pool is better than an eviction, as long as it holds one conversation of the usual length.
+        """
+        usual_tokens = places[0].workload.context_tokens
+        previews: list[tuple[Place, Preview]] = []
+        for place in places:
+            if any(preview.plans for _, preview in previews) and place.workload.pool_tokens < usual_tokens:
+                break
+            preview = await self._preview_of(place)
+            if preview.plans and not preview.evicts:
+                return place, preview
+            previews.append((place, preview))
+        roomy = [each for each in previews if each[0].workload.pool_tokens >= usual_tokens]
+        possible = [each for each in previews if each[1].plans]
+        return min(possible, key=lambda each: len(each[1].evicts), default=roomy[-1])
+
+    async def _preview_of(self, place: Place) -> Preview:
+        return await self._backend.previews(place.model_id, place.workload, place.constraints, replaces=place.replaces)
+
+    async def _places_from(self, body: dict[str, Any]) -> list[Place]:
+        """Parse a placement (alone, or inside its preview), or a model to plan for. The first one that fits is wanted."""
+        if "placement" in body or "seats" in body:
+            unknown = sorted(body.keys() - _PREVIEW_KEYS) if "placement" in body else []
+            if unknown:
+                raise BadParameter(unknown[0], f"unknown field '{unknown[0]}'", do="post a preview, or its placement")
+            for flag in ("replace", "remember") if "placement" in body else ():
+                if not isinstance(body.get(flag, False), bool):
+                    raise BadParameter(flag, what_is(flag, body[flag]), expected="true or false")
+            placement = placement_from_json(body.get("placement", body))
+            await self._check_draft(placement.model_id, placement.draft)
+            workload, replaces = _workload_of(placement), body.get("replace", False)
+            return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
+        options = _parse_options(body)
+        await take_found_model(self._backend, options.model_id)
+        return await self._places_for(options, self._backend.model_card)
+
+    async def _places_for(
+        self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
+    ) -> list[Place]:
+        """What `options` ask for, then smaller reservations as far as they leave that open."""
+        model_id, workload, constraints = await self._interpret(options, card_of)
+        if options.context:
+            workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
+        else:
+            workloads = [workload] if options.concurrency else pool_sizes(workload, 1, workload.context_tokens)
+        is_fixed = replace(constraints, activations="") != Constraints() or workload.objective != "latency"
+        return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
+
+    async def _interpret(
+        self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
+    ) -> tuple[ModelId, Workload, Constraints]:
+        held = [entry.model_id for entry in self._backend.models()]
+        model_id = _parse_model(options.model_id, "model_id", held)
+        draft = _parse_model(options.draft, "draft", held) if options.draft else ""
+        await self._check_draft(model_id, draft)
+        usual = Workload()
+        workload = Workload(
+            # Only a wish is refused if the model cannot have that much.
+            context_tokens=options.context or usual_context(await card_of(model_id), self._settings),
+            concurrency=options.concurrency or self._settings.concurrency,
+            prompt_tokens=options.prompt_tokens or usual.prompt_tokens,
+            output_tokens=options.output_tokens or usual.output_tokens,
+            objective=options.objective or usual.objective,
+            draft=draft,
+        )
+        topology = self._backend.topology()
+        nodes, exclude = _resolve(topology, options.nodes, "nodes"), _resolve(topology, options.exclude, "exclude")
+        layers = tuple((node, _parse_layers(text)) for node, text in _resolve_pairs(topology, options.layers, "layers"))
+        pairs = _resolve_pairs(topology, options.memory_limits, "memory_limits")
+        limits = tuple((node, _parse_memory(text)) for node, text in pairs)
+        channel = DIRECT if options.channel == "direct" else options.channel or ""
+        strategy, activations = options.strategy or "", options.activations or ""
+        return model_id, workload, Constraints(nodes, exclude, layers, limits, strategy, activations, channel)
+
+    async def _check_draft(self, model_id: ModelId, draft: str) -> None:
+        """Raises BadParameter if the numbers of the draft model's tokens mean other tokens to the model."""
+        if not draft:
+            return
+        small = await self._backend.text_directory(ModelId(draft))
+        try:
+            large = await self._backend.text_directory(model_id)
+        except UnknownModel:  # it is only planned, from what the hub says about it
+            return
+        if difference := await trio.to_thread.run_sync(vocabulary_difference, large, small):
+            raise BadParameter(
+                "draft",
+                f"{draft} has another vocabulary than {model_id}: {difference}",
+                expected="a smaller model of the same family",
+            )
+
+    async def _refusals(self, place: Place) -> list[dict[str, Any]]:
+        """The planner's refusals for this model; empty if they are not available."""
+        try:
+            preview = await self._preview_of(place)
+        except MeshinferError:  # these refusals are only additional information
+            return []
+        return [refusal_to_json(place.model_id, refusal) for refusal in preview.refusals]
+
+
+def instance_to_json(instance: Instance) -> dict[str, Any]:
+    """An instance, with the state of each seat."""
+    seats: list[dict[str, Any]] = []
+    for index, (seat, report) in enumerate(zip(instance.placement.seats, instance.reports, strict=True)):
+        about: dict[str, Any] = {"seat_index": index, "node_id": seat.node_id, "start": seat.start, "end": seat.end}
+        if report is None:
+            about["state"] = "missing"
+        else:
+            about |= {
+                "state": report.state,
+                "progress": report.progress,
+                "promised_bytes": report.promised_bytes,
+                "resident_bytes": report.resident_bytes,
+                "peak_engine_bytes": report.peak_engine_bytes,
+                "peak_process_bytes": report.peak_process_bytes,
+                "sessions": report.sessions,
+                "micro_batches": report.micro_batches,
+                "step_seconds": report.step_seconds,
+                "error": report.error,
+            }
+        seats.append(about)
+    return {
+        "instance_id": instance.instance_id,
+        "model_id": instance.placement.model_id,
+        "epoch": instance.epoch,
+        # Superseded placements from a network partition, which finish their running answers.
+        "outlived": [{"epoch": epoch, "placement_id": key} for epoch, key in sorted(instance.superseded)],
+        "state": instance.state,
+        "progress": instance.progress,
+        "error": instance.error,
+        "seats": seats,
+        "placement": placement_to_json(instance.placement),
+    }
+
+
+def _workload_of(placement: Placement) -> Workload:
+    return Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)
+
+
+def _query_to_object(query: QueryParams) -> dict[str, Any]:
+    """Lists as `nodes=a&nodes=b` or `nodes=a,b`; everything else once."""
+    value: dict[str, Any] = {}
+    for name in query:
+        given = query.getlist(name)
+        if name in ("nodes", "exclude", "layers", "memory_limits"):
+            value[name] = [part for text in given for part in text.split(",") if part]
+        elif len(given) > 1:
+            raise BadParameter(name, f"'{name}' is given {len(given)} times", expected="once")
+        else:
+            value[name] = given[0]
+    return value
+
+
+def _parse_options(value: dict[str, Any]) -> _PlaceOptions:
+    try:
+        return _PlaceOptions.model_validate({key: item for key, item in value.items() if item is not None})
+    except ValidationError as error:
+        raise bad_parameter(error) from None
+
+
+def _resolve(topology: Topology, named: Sequence[str], param: str) -> tuple[NodeId, ...]:
+    """Convert ids or names of nodes to ids."""
+    return tuple(dict.fromkeys(node_named(topology, text, param) for text in named))
+
+
+def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list[tuple[NodeId, str]]:
+    """Parse `node=value` pairs, and convert the nodes to ids."""
+    pairs: list[tuple[NodeId, str]] = []
+    for text in given:
+        named, equals, value = text.rpartition("=")
+        if not equals:
+            raise BadParameter(param, f"{text[:128]!r} in '{param}'", expected="node=value, such as ada=12")
+        pairs.append((node_named(topology, named, param), value))
+    if len({node_id for node_id, _ in pairs}) < len(pairs):
+        raise BadParameter(param, f"'{param}' names a node twice", expected="each node once")
+    return pairs
+
+
+def _parse_model(text: str, param: str, held: Sequence[ModelId]) -> ModelId:
+    try:
+        return parse_model_name(mesh_name(text, held))
+    except BadInput as error:
+        raise BadParameter(param, error.what, expected=error.expected, do=error.do) from None
+
+
+def _parse_layers(text: str) -> int:
+    # No model has more than 1024 layers. int() would accept megabytes of digits.
+    if not (text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= 1024):
+        raise BadParameter("layers", f"{text[:32]!r} layers", expected="a number from 1 to 1024")
+    return int(text)
+
+
+def _parse_rate(text: str | None) -> float | None:
+    try:
+        return None if text is None else parse_rate(text)
+    except BadInput as error:
+        raise BadParameter("download_rate", error.what, expected=error.expected) from None
+
+
+def _parse_memory(text: str) -> int:
+    try:
+        return min(parse_bytes(text), 2**63 - 1)
+    except BadInput as error:
+        raise BadParameter("memory_limits", error.what, expected=error.expected, do=error.do) from None

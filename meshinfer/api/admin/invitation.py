@@ -1,0 +1,58 @@
+"""POST /invitation: the join code of the mesh, for the page's "Add a machine".
+
+It is a POST although it changes nothing, so that the code ends up in no cache, history or prefetch.
+"""
+
+from __future__ import annotations
+
+import segno
+import trio
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from meshinfer.api.admin.schemas import InvitationAnswer
+from meshinfer.api.auth import is_loopback
+from meshinfer.api.backend import Backend
+from meshinfer.api.errors import Forbidden
+from meshinfer.api.spec.endpoints import described
+from meshinfer.config import Settings
+from meshinfer.transport.addresses import dialable_hosts, format_address
+from meshinfer.transport.mesh_key import JoinCode
+from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
+
+
+class InvitationApi:
+    """POST /invitation."""
+
+    def __init__(self, backend: Backend, settings: Settings) -> None:
+        self._backend = backend
+        self._open_to_all = settings.api_without_key and not is_loopback(settings.api_host)
+
+    def routes(self) -> list[Route]:
+        return [Route("/invitation", self._invite, methods=["POST"])]
+
+    @described(answer=InvitationAnswer)
+    async def _invite(self, request: Request) -> Response:
+        """The code, the command for another machine, and that command as the rows of a QR code."""
+        del request
+        if self._open_to_all:
+            raise Forbidden(
+                "the join code is not shown here, because everyone who can reach this API would see it",
+                do="run `meshinfer invite` on this machine",
+            )
+        code = self._backend.join_code()
+        if code is None:
+            return JSONResponse({"join_code": None, "command": "meshinfer up --open", "qr": []})
+        command = f"meshinfer join {code}"
+        rows = ["".join("1" if dark else "0" for dark in row) for row in segno.make_qr(command).matrix]
+        installs = await trio.to_thread.run_sync(_install_commands, code)
+        answer = {"join_code": code, "command": command, "qr": rows, "install_commands": installs}
+        return JSONResponse(answer, headers={"cache-control": "no-store"})
+
+
+def _install_commands(code: str) -> list[str]:
+    """What `meshinfer share` prints on this machine, one line for each of its networks."""
+    path = share_path(JoinCode(tuple(code.split("-"))))
+    hosts = dialable_hosts(("0.0.0.0",), include_loopback=False)  # noqa: S104 - lists addresses, and opens no port
+    return [install_command(format_address(host, SHARE_PORT) + path) for host in hosts]

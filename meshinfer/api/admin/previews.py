@@ -1,0 +1,123 @@
+"""Previews as JSON: plans with their predictions, refusals with their numbers, and what has to be downloaded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from meshinfer.api.admin.placements import INSTANCE_META, SHARDING, placement_to_json
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.plan import Declined, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory, memory_to_json
+from meshinfer.planning.prediction import Prediction
+
+ASSUMED_DOWNLOAD_RATE = 12.5e6
+"""Bytes per second, 100 Mbit/s, for a node that has not downloaded anything large yet."""
+
+
+def preview_to_json(model_id: ModelId, preview: Preview) -> list[dict[str, Any]]:
+    """Plans, best first, followed by refusals."""
+    plans = [_plan_to_json(model_id, plan) for plan in preview.plans]
+    return plans + [refusal_to_json(model_id, refusal) for refusal in preview.refusals]
+
+
+def _plan_to_json(model_id: ModelId, plan: Plan) -> dict[str, Any]:
+    placement = plan.placement
+    return {
+        "model_id": model_id,
+        "sharding": SHARDING[placement.strategy],
+        "instance_meta": INSTANCE_META[placement.channel],
+        "memory_delta_by_node": _memory_by_node(plan.memory),
+        "memory": memory_to_json(plan.memory),
+        "nodes": list(placement.node_ids),
+        "seats": placement_to_json(placement)["seats"],
+        "error": None,
+        "predicted_hop_seconds": plan.predicted_hop_seconds,
+        "binds": plan.binds,
+        "reason": plan.reason,
+        "topology_digest": plan.topology_digest,
+        "placement": placement_to_json(placement),
+        "prediction": plan.prediction and prediction_to_json(plan.prediction),
+        "fetches": [msgspec.to_builtins(fetch) for fetch in plan.fetches],
+    }
+
+
+def download_to_json(download: HubDownload, stated_rate: float | None) -> dict[str, Any]:
+    """The download from the hub, with its time at the stated, the measured or an assumed rate."""
+    rate = stated_rate or download.bytes_per_second or ASSUMED_DOWNLOAD_RATE
+    return {
+        **msgspec.to_builtins(download),
+        "bytes_per_second": rate,
+        "rate_is": "stated" if stated_rate else "measured" if download.bytes_per_second else "assumed",
+        "seconds": download.file_bytes / rate,
+    }
+
+
+def prediction_to_json(prediction: Prediction) -> dict[str, Any]:
+    """All terms of a prediction. Values that were not measured are marked."""
+    return {
+        **msgspec.to_builtins(prediction),
+        "tokens_per_second_alone": prediction.tokens_per_second_alone,
+        "is_measured": prediction.is_measured,
+        "stages": [{**msgspec.to_builtins(stage), "seconds": stage.seconds} for stage in prediction.stages],
+    }
+
+
+def losses_to_json(losses: tuple[NodeLoss, ...]) -> dict[NodeId, Any]:
+    """What would be lost, by node."""
+    return {
+        loss.node_id: {
+            "models": loss.models,
+            "layers": layers_to_json(loss.only_copies),
+            "instances": [msgspec.to_builtins(lost) for lost in loss.instances],
+        }
+        for loss in losses
+    }
+
+
+def layers_to_json(layers: Iterable[ModelLayers]) -> dict[ModelId, Any]:
+    """Half-open ranges of layers, by model."""
+    return {each.model_id: each.ranges for each in layers}
+
+
+def declined_to_json(declined: Declined) -> dict[str, Any]:
+    return {
+        "node_id": declined.node_id,
+        "with_it_seconds": declined.with_it,
+        "without_it_seconds": declined.without_it,
+        "explanation": declined.explanation,
+    }
+
+
+def refusal_to_json(model_id: ModelId, refusal: Refusal) -> dict[str, Any]:
+    return {
+        "model_id": model_id,
+        "sharding": SHARDING[refusal.strategy],
+        "instance_meta": INSTANCE_META[refusal.channel],
+        "memory_delta_by_node": _memory_by_node(refusal.memory) or None,
+        "memory": memory_to_json(refusal.memory),
+        "nodes": list(refusal.nodes),
+        "seats": placement_to_json(refusal.placement)["seats"] if refusal.placement else [],
+        "error": refusal.explanation,
+        "constraint": refusal.constraint,
+        "placement": refusal.placement and placement_to_json(refusal.placement),
+        "prediction": refusal.prediction and prediction_to_json(refusal.prediction),
+    }
+
+
+def _memory_by_node(memory: Iterable[SeatMemory]) -> dict[NodeId, dict[str, int]]:
+    """Bytes needed on each node, summed over its seats."""
+    by_node: dict[NodeId, dict[str, int]] = {}
+    for seat in memory:
+        parts = {
+            "total": seat.need_bytes,
+            "weights": seat.weight_bytes,
+            "kv": seat.cache_bytes,
+            "activations": seat.activation_bytes,
+            "overhead": seat.overhead_bytes,
+        }
+        before = by_node.get(seat.node_id, {})
+        by_node[seat.node_id] = {name: before.get(name, 0) + count for name, count in parts.items()}
+    return by_node

@@ -1,0 +1,253 @@
+"""Pulls models to this node, and deletes them.
+
+| route                 | |
+|-----------------------|-------------------------------------------------------------------------------------|
+| POST /models/pull     | `{"model": "llama-3.2-1b"}`; a line about the progress each second, and a last one: |
+|                       | `{"complete": true}` or `{"error": {…}}`. Disconnecting cancels it.                 |
+|                       | With `"background": true` it goes on alone, and the response is its first line.     |
+|                       | With `"spread": true` each node of the mesh gets only the layers that it would run. |
+| GET /models/found     | the models that other programs hold on this node, and the mesh does not have        |
+| GET /pulls            | the running pulls, and those in the background that failed                          |
+| DELETE /pulls/{model} | cancels one, with `?node=bob` on that node; pulling again continues where it stopped |
+| DELETE /models/{model}| deletes a model's files from this node                                              |
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import (
+    Any,
+    NotRequired,  # pydantic needs these before Python 3.12
+)
+
+import trio
+from pydantic import BaseModel
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+from typing_extensions import TypedDict
+
+from meshinfer.api.admin.node_names import node_named
+from meshinfer.api.admin.progress_lines import ProgressLines
+from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer
+from meshinfer.api.admin.unloading import unload_idle
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.errors import BadParameter, NotFound
+from meshinfer.api.model_names import mesh_name
+from meshinfer.api.spec.endpoints import JSON, LINES, described
+from meshinfer.api.validation import shown, what_is
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId
+from meshinfer.base.polling import wait_until
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import parse_model_name, resolve
+from meshinfer.models.ollama_names import models_named, ollama_id
+from meshinfer.models.other_stores import FoundModel, find_model, not_stored
+from meshinfer.models.store import ModelStore
+from meshinfer.serving.model_files.pulls import Pull
+
+_MAX_BODY_BYTES = 4096
+_MAX_NAME_CHARACTERS = 256
+_ANNOUNCE_SECONDS = 10.0
+"""How long to wait until this node announces a model that it has stored. It looks every 2 s."""
+
+
+class _PullBody(TypedDict):
+    model: str
+    background: NotRequired[bool | None]
+    spread: NotRequired[bool | None]
+    """Each node of the mesh gets the layers that it would run, instead of this node everything."""
+
+
+class _FoundModel(TypedDict):
+    name: str
+    """What the other program calls it."""
+    model_id: str
+    program: str
+    size_bytes: int
+    problem: str
+    """Why it cannot run here; empty if no reason is known."""
+
+
+class _FoundAnswer(TypedDict):
+    found: list[_FoundModel]
+
+
+class _CancelQuery(BaseModel):
+    node: str | None = None
+    """Name or id of the node that pulls; this one if it is left out."""
+
+
+class PullingApi:
+    """The routes above."""
+
+    def __init__(self, backend: Backend, settings: Settings) -> None:
+        self._backend, self._settings = backend, settings
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/models/pull", self._pull, methods=["POST"]),
+            Route("/models/found", self._found),
+            Route("/pulls", self._list),
+            Route("/pulls/{model:path}", self._cancel, methods=["DELETE"]),
+            Route("/models/{model:path}", self._delete, methods=["DELETE"]),
+        ]
+
+    @described(body=_PullBody, media_types=(JSON, LINES), others={202: PullAnswer})
+    async def _pull(self, request: Request) -> Any:
+        """Get a model to this node, from another node or the hub; the lines show the progress."""
+        body = await read_json_object(request, _MAX_BODY_BYTES)
+        name = body.get("model")
+        if not isinstance(name, str):
+            raise BadParameter("model", what_is("model", name), expected="the name of a model")
+        background, spread = _flag(body, "background"), _flag(body, "spread")
+        model_id = model_to_pull(self._backend, name)
+        if background:
+            pull = self._backend.pulls.begin(model_id, in_background=True, spread=spread)
+            return JSONResponse(pull_json(pull), 202)
+        return follow_pull(self._backend, model_id, self._settings, spread=spread)
+
+    @described(answer=_FoundAnswer)
+    async def _found(self, request: Request) -> Response:
+        """The models that Ollama, LM Studio and the hub's cache hold on this node, and that the mesh does not have."""
+        del request
+        found = await trio.to_thread.run_sync(not_stored, ModelStore(self._settings.models_path))
+        held = {entry.model_id for entry in self._backend.models()}
+        fields = _FoundModel.__annotations__
+        return JSONResponse(
+            {"found": [{name: getattr(each, name) for name in fields} for each in found if each.model_id not in held]}
+        )
+
+    @described(answer=PullsAnswer)
+    async def _list(self, request: Request) -> Response:
+        """The running pulls, and those in the background that failed."""
+        del request
+        return JSONResponse({"pulls": [pull_json(pull) for pull in self._backend.pulls.all()]})
+
+    @described(answer=CancelledPull, query=_CancelQuery)
+    async def _cancel(self, request: Request) -> Response:
+        """Cancel a pull. Pulling again continues where it stopped."""
+        model_id = parse_model_name(request.path_params["model"])
+        named = request.query_params.get("node")
+        node_id = node_named(self._backend.topology(), named, "node") if named else self._backend.node_id
+        if not await self._backend.cancel_pull(model_id, node_id):
+            raise NotFound(
+                f"the agent does not pull {model_id}",
+                do="GET /pulls lists its pulls; a pull of the command line ends with Ctrl-C in its terminal",
+            )
+        return JSONResponse({"model_id": model_id, "cancelled": True})
+
+    @described(answer=DeletedModel)
+    async def _delete(self, request: Request) -> Response:
+        """Delete a model's files from this node."""
+        model_id = parse_model_name(request.path_params["model"])
+        await delete_model(self._backend, model_id)
+        return JSONResponse({"model_id": model_id, "deleted": True})
+
+
+def _flag(body: dict[str, Any], name: str) -> bool:
+    value = body.get(name) or False
+    if not isinstance(value, bool):
+        raise BadParameter(name, f"'{name}' is {shown(value)}", expected="true or false")
+    return value
+
+
+def model_to_pull(backend: Backend, name: str) -> ModelId:
+    """The id of the model that a client names.
+
+    Raises:
+        BadInput: this is not a model name.
+        UnknownModel: it is a short name that nobody knows. The text suggests similar ones.
+    """
+    held = {entry.model_id for entry in backend.models()}
+    if found := _found_instead(name, held):
+        return found.model_id
+    exact = parse_model_name(mesh_name(name, held))
+    return exact if exact in held else resolve(name)
+
+
+async def take_found_model(backend: Backend, name: object) -> None:
+    """Store the model of this name, without a download, if another program on this node holds it and the mesh does not.
+
+    Raises:
+        MeshinferError: as a pull.
+    """
+
+    def held() -> set[ModelId]:
+        return {entry.model_id for entry in backend.models()}
+
+    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARACTERS or _is_among(name, known := held()):
+        return
+    if found := await trio.to_thread.run_sync(_found_instead, name, known):
+        await backend.fetch(found.model_id, lambda _done, _total: None)
+        with trio.move_on_after(_ANNOUNCE_SECONDS):
+            await wait_until(lambda: found.model_id in held(), 0.1)
+
+
+def _found_instead(name: str, held: set[ModelId]) -> FoundModel | None:
+    """The model of this name in another program's store, unless it is among the `held` ones."""
+    found = None if _is_among(name, held) else find_model(name)
+    return found if found and found.model_id not in held else None
+
+
+def _is_among(name: str, held: set[ModelId]) -> bool:
+    with suppress(BadInput):
+        if parse_model_name(name) in held:
+            return True
+    # Among Ollama's own models only the exact name counts: `llama3.2` is not its `llama3.2:1b`.
+    others = [model_id for model_id in held if not model_id.startswith("ollama/")]
+    return ollama_id(name) in held or ("/" not in name and len(models_named(name, others)) == 1)
+
+
+def follow_pull(
+    backend: Backend, model_id: ModelId, settings: Settings, *, stream: bool = True, spread: bool = False, **form: Any
+) -> ProgressLines:
+    """The response that shows a pull until its end, or only the end. `form` are arguments of `ProgressLines`, for other
+    protocols.
+    """
+    pull: Pull | None = None
+
+    async def job() -> None:
+        nonlocal pull
+        async with backend.pulls.follow(model_id, spread=spread) as pull:
+            await pull.wait()
+
+    line = form.pop("line", pull_json)
+    return ProgressLines(
+        job,
+        lambda: line(pull) if pull else {},
+        form.pop("last", {"complete": True}),
+        status_wait_seconds=settings.api_first_token_wait_seconds if stream else math.inf,
+        has_begun=lambda: stream and pull is not None and pull.progress.total_bytes > 0,
+        **form,
+    )
+
+
+async def delete_model(backend: Backend, model_id: ModelId) -> None:
+    """Delete a model's files from this node. If it is loaded here and idle, its memory is freed first, on all nodes.
+
+    Raises:
+        UnknownModel: it is not here.
+        Refused: it is answering someone.
+    """
+    await backend.pulls.cancel(model_id)
+    placements = (one.placement for one in backend.instances() if one.placement.model_id == model_id)
+    here = {backend.node_id, *(node.node_id for node in backend.topology().nodes if node.machine_id == backend.node_id)}
+    if any(here.intersection(placement.node_ids) for placement in placements):
+        await unload_idle(backend, model_id)
+    await backend.remove_model(model_id)
+
+
+def pull_json(pull: Pull) -> dict[str, Any]:
+    """A pull, with the bytes of its present step."""
+    return {
+        "model_id": pull.model_id,
+        "step": pull.progress.what,
+        "done_bytes": pull.progress.done_bytes,
+        "total_bytes": pull.progress.total_bytes,
+        "bytes_per_second": round(pull.bytes_per_second),
+        "failure": str(pull.error) if pull.error else None,
+        "failure_code": pull.error.code if pull.error else None,
+    }

@@ -1,0 +1,117 @@
+"""The running and the last requests of this node: their phase, speed and outcome, without any text."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
+
+KEPT_REQUESTS = 50
+
+
+@dataclass(slots=True)
+class RequestProgress:
+    """One request. Times are on this node's monotonic clock."""
+
+    request_id: str
+    model_id: str
+    started: float
+    route: str = ""
+    client: str = ""
+    """The program that sent it, as it calls itself."""
+    state: Literal["running", "complete", "failed", "cancelled"] = "running"
+    error_code: str = ""
+    phase: str = "planning"
+    """As in `wire.requests.Waiting`, or `answering`."""
+    phase_done: float = 0.0
+    """Share of the phase."""
+    prompt_tokens: int = 0
+    output_tokens: int = 0
+    first_token: float | None = None
+    last_token: float | None = None
+    ended: float | None = None
+    repairs: int = 0
+    """How often the answer paused because a node was lost."""
+    node_ids: tuple[NodeId, ...] = ()
+    """The nodes that computed the latest token, in pipeline order."""
+
+    def note(self, event: GenerateEvent) -> None:
+        match event:
+            case Waiting():
+                self.repairs += event.phase == "repairing" != self.phase
+                self.phase, self.phase_done = event.phase, event.done
+            case Generated():
+                self.phase, self.phase_done = "answering", 0.0
+                self.output_tokens += 1
+                self.node_ids = event.node_ids
+                self.last_token = trio.current_time()
+                self.first_token = self.first_token or self.last_token
+            case Finished():
+                self.node_ids = event.node_ids
+
+    def end(self, result: object) -> None:
+        """Note the result of the request: an error, or anything else for a complete answer."""
+        if isinstance(result, MeshinferError):
+            self.state, self.error_code = "failed", result.code
+        else:
+            self.state = "complete"
+
+    def to_json(self, clock_offset: float) -> dict[str, Any]:
+        """`clock_offset` is Unix time minus monotonic time."""
+        speed = None
+        if self.first_token is not None and self.last_token is not None and self.last_token > self.first_token:
+            speed = round((self.output_tokens - 1) / (self.last_token - self.first_token), 2)
+        return {
+            "model_id": self.model_id,
+            "route": self.route,
+            "client": self.client,
+            "started": round(self.started + clock_offset, 3),
+            "state": self.state,
+            "error_code": self.error_code,
+            "phase": self.phase,
+            "phase_done": round(self.phase_done, 2),
+            "prompt_tokens": self.prompt_tokens,
+            "output_tokens": self.output_tokens,
+            "first_token_seconds": None if self.first_token is None else round(self.first_token - self.started, 3),
+            "tokens_per_second": speed,
+            "seconds": None if self.ended is None else round(self.ended - self.started, 3),
+            "repairs": self.repairs,
+            "node_ids": list(self.node_ids),
+        }
+
+
+class RecentRequests:
+    """The running requests, and the last KEPT_REQUESTS that ended."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, RequestProgress] = {}
+        self._ended: deque[RequestProgress] = deque(maxlen=KEPT_REQUESTS)
+
+    def all(self) -> Iterator[RequestProgress]:
+        yield from self._ended
+        yield from self._running.values()
+
+    @contextmanager
+    def follow(self, progress: RequestProgress) -> Generator[None]:
+        """List the request while it runs, and then among the last ones. It counts as cancelled unless `end` was called."""
+        self._running[progress.request_id] = progress
+        try:
+            yield
+        finally:
+            if progress.state == "running":
+                progress.state = "cancelled"
+            progress.ended = trio.current_time()
+            self._ended.append(self._running.pop(progress.request_id))
+
+
+def client_name(user_agent: str) -> str:
+    """A short name for the program with this User-Agent header."""
+    return "browser" if user_agent.startswith("Mozilla/") else user_agent.partition(" ")[0][:40]

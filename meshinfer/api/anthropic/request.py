@@ -1,0 +1,164 @@
+"""Adapters for Anthropic's API: parse the bodies of POST /v1/messages and /v1/messages/count_tokens. Pure.
+
+Anthropic's clients send new fields with every beta, so unknown fields are ignored, unless they look like a misspelling of
+a known one. Null means absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Field, TypeAdapter, ValidationError, WithJsonSchema
+
+from meshinfer.api.anthropic.conversation import template_messages
+from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
+from meshinfer.api.anthropic.tools import ToolChoice, callable_tools
+from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
+from meshinfer.api.errors import UnsupportedParameter
+from meshinfer.api.request_fields import (
+    MAX_MESSAGES,
+    StopStrings,
+    TextContent,
+    TokenLimit,
+    Tolerant,
+    model_id_of,
+    reasoning_arguments,
+    refuse_misspelt,
+)
+from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.spec.endpoints import EVENTS, JSON, described
+from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
+from meshinfer.api.sse import to_json
+from meshinfer.api.validation import bad_parameter
+
+# Fields that would change the answer and are not supported.
+_NOT_SERVED: Mapping[str, str] = {
+    "mcp_servers": "nodes do not connect to MCP servers",
+    "container": "nodes run no code for a model",
+}
+
+# OpenAI's names. Anthropic refuses them, too.
+_FOREIGN: Mapping[str, str] = {
+    "max_completion_tokens": "max_tokens",
+    "max_output_tokens": "max_tokens",
+    "stop": "stop_sequences",
+    "response_format": "output_config.format",
+    "reasoning_effort": "output_config.effort",
+}
+
+
+def _fixed(value: Any) -> Any:
+    """A list as the tuple that strict validation expects."""
+    return tuple(value) if isinstance(value, list) else value
+
+
+class _Thinking(Tolerant):
+    type: Literal["enabled", "adaptive", "between_tools", "disabled"]
+    """Models here know only on and off."""
+    display: Literal["summarized", "omitted"] | None = None
+
+
+class _Format(Tolerant):
+    type: Literal["json_schema"]
+    schema_: Annotated[dict[str, Any], Field(alias="schema")]
+
+
+class _OutputConfig(Tolerant):
+    effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
+    format: _Format | None = None
+
+
+_MESSAGE = {
+    "type": "object",
+    "required": ["role", "content"],
+    "properties": {
+        "role": {"enum": ["user", "assistant", "system"]},
+        "content": TypeAdapter(TextContent).json_schema(),
+    },
+}
+
+
+class MessagesBody(Tolerant, SamplingOptions):
+    """The supported fields of the request body. Messages, system prompt and tools are checked when they are converted."""
+
+    model: Annotated[str, Field(min_length=1, max_length=256)]
+    messages: Annotated[
+        list[Annotated[dict[str, Any], WithJsonSchema(_MESSAGE)]], Field(min_length=1, max_length=MAX_MESSAGES)
+    ]
+    system: TextContent | None = None
+    max_tokens: TokenLimit | None = None
+    stop_sequences: StopStrings | None = None
+    stream: bool = False
+    tools: Annotated[tuple[dict[str, Any], ...], Field(max_length=1024), BeforeValidator(_fixed)] = ()
+    tool_choice: ToolChoice = ToolChoice()
+    thinking: _Thinking | None = None
+    output_config: _OutputConfig = _OutputConfig()
+    output_format: _Format | None = None
+    """The older place of `output_config.format`."""
+
+    @property
+    def thinks(self) -> bool:
+        """As in Anthropic's API, models only think if they are asked to."""
+        return self.thinking is not None and self.thinking.type != "disabled"
+
+
+@described(body=MessagesBody, answer=AnthropicMessage, media_types=(JSON, EVENTS))
+def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
+    """Answer a conversation, as in Anthropic's API."""
+    parsed = parse_messages(body)
+    dialect = MessagesDialect(
+        facts.request_id,
+        parsed.model,
+        stream=parsed.stream,
+        max_tokens=parsed.max_tokens,
+        thoughts="none" if not parsed.thinks or parsed.thinking is None else parsed.thinking.display or "shown",
+    )
+    return to_input(parsed), dialect
+
+
+@described(body=MessagesBody, answer=TokenCount)
+def adapt_count(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
+    """Count the input tokens of a conversation."""
+    parsed = parse_messages({**body, "stream": False})
+    return replace(to_input(parsed), max_new_tokens=0, only_counted=True), CountDialect(facts.request_id, parsed.model)
+
+
+def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
+    """Parse the request body.
+
+    Raises:
+        BadParameter: a field is wrong or unsupported. The error names the first one.
+    """
+    given = supported_sampling(body, MessagesBody.model_fields)
+    given.pop("speed", None)  # Anthropic's fast mode, not a misspelt `seed`
+    for name, reason in _NOT_SERVED.items():
+        if given.get(name):
+            raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
+    refuse_misspelt(given, MessagesBody.model_fields, foreign=_FOREIGN)
+    try:
+        return MessagesBody.model_validate(given)
+    except ValidationError as error:
+        raise bad_parameter(error) from None
+
+
+def to_input(body: MessagesBody) -> GenerationInput:
+    """Convert the body to a protocol-independent request.
+
+    Raises:
+        UnknownModel: this is not a valid model name.
+        BadParameter: a message or a tool is malformed or not supported.
+    """
+    answer_format = body.output_config.format or body.output_format
+    ask = GenerationInput(
+        model_id=model_id_of(body.model),
+        messages=template_messages(body.system, body.messages),
+        continues_last=True,
+        template_arguments=reasoning_arguments(body.thinks, body.output_config.effort),
+        max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,
+        stops=tuple(body.stop_sequences or ()),
+        tools=callable_tools(body.tools, body.tool_choice, body.messages),
+        answer_format=answer_format and AnswerFormat("json_schema", to_json(answer_format.schema_).decode()),
+    )
+    return with_sampling(ask, body)

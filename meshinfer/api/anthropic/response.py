@@ -1,0 +1,188 @@
+"""Encodes responses in Anthropic's form. Pure.
+
+A message consists of blocks of thoughts, text and tool calls. In a stream, one block is open at a time:
+
+    message_start, content_block_start, content_block_delta …, content_block_stop, …, message_delta, message_stop
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from meshinfer.api.anthropic.conversation import SIGNATURE, signature_with
+from meshinfer.api.dialect import AnswerEnd, Choice, Ended, TextPiece, Usage
+from meshinfer.api.errors import anthropic_body
+from meshinfer.api.request_fields import parsed_arguments
+from meshinfer.api.sse import CONTENT_TYPE, to_json, typed_event
+from meshinfer.base.errors import MeshinferError
+from meshinfer.text.completion import ToolCall
+from meshinfer.text.interface import TextSide
+from meshinfer.wire.requests import Waiting
+
+PING = typed_event({"type": "ping"})
+"""Clients skip it, also before `message_start`."""
+
+
+class MessagesDialect:
+    """Encodes the response to one request for a message."""
+
+    content_type = CONTENT_TYPE
+
+    def __init__(self, request_id: str, model: str, *, stream: bool, max_tokens: int | None, thoughts: str) -> None:
+        """`thoughts`: `none`, `omitted` (only in the signature) or anything else: shown."""
+        self.stream = stream
+        self._request_id = request_id
+        self._model = model
+        self._max_tokens = max_tokens
+        self._thoughts = thoughts
+        self._block: Literal["thinking", "text"] | None = None
+        """The type of the open block."""
+        self._blocks = 0
+        """Number of closed blocks, which is also the index of the open one."""
+        self._calls = 0
+        self._hidden = ""
+        """Thoughts of the open block, if they go into its signature."""
+        self._ended: Ended | None = None
+
+    # --- streamed -------------------------------------------------------------------------------
+
+    def begin(self, usage: Usage) -> bytes:
+        return typed_event({"type": "message_start", "message": self._message([], _end(None), usage)})
+
+    def piece(self, piece: TextPiece, model: TextSide) -> bytes:
+        del model
+        delta = piece.delta
+        return self._thinking(delta.reasoning) + self._text(delta.text) + b"".join(map(self._call, delta.tool_calls))
+
+    def ended(self, ended: Ended) -> bytes:
+        self._ended = ended
+        return self._close()
+
+    def complete(self, usage: Usage) -> bytes:
+        assert self._ended is not None
+        end = self._end(self._ended.reason, self._ended.stop, usage)
+        last = typed_event({"type": "message_delta", "delta": end, "usage": _usage(usage)})
+        return last + typed_event({"type": "message_stop"})
+
+    def failed(self, error: MeshinferError) -> bytes:
+        return typed_event(anthropic_body(error))
+
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        del waiting
+        return PING
+
+    # --- whole ----------------------------------------------------------------------------------
+
+    def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
+        del model
+        (choice,) = choices
+        content: list[dict[str, Any]] = []
+        if choice.delta.reasoning and self._thoughts != "none":
+            omitted = self._thoughts == "omitted"
+            signature = signature_with(choice.delta.reasoning) if omitted else SIGNATURE
+            thinking = "" if omitted else choice.delta.reasoning
+            content.append({"type": "thinking", "thinking": thinking, "signature": signature})
+        if choice.text:
+            content.append({"type": "text", "text": choice.text})
+        content += [{**self._call_block(call), "input": _input(call)} for call in choice.delta.tool_calls]
+        return to_json(self._message(content, self._end(choice.reason, choice.stop, usage), usage))
+
+    def error_body(self, error: MeshinferError) -> bytes:
+        return to_json(anthropic_body(error))
+
+    # --- blocks ---------------------------------------------------------------------------------
+
+    def _thinking(self, thoughts: str) -> bytes:
+        if not thoughts or self._thoughts == "none":
+            return b""
+        out = self._open("thinking", {"type": "thinking", "thinking": "", "signature": ""})
+        if self._thoughts == "omitted":
+            self._hidden += thoughts
+            return out
+        return out + self._delta({"type": "thinking_delta", "thinking": thoughts})
+
+    def _text(self, text: str) -> bytes:
+        if not text:
+            return b""
+        return self._open("text", {"type": "text", "text": ""}) + self._delta({"type": "text_delta", "text": text})
+
+    def _call(self, call: ToolCall) -> bytes:
+        out = self._close() + self._start({**self._call_block(call), "input": {}})
+        out += self._delta({"type": "input_json_delta", "partial_json": call.arguments})
+        return out + self._stop()
+
+    def _call_block(self, call: ToolCall) -> dict[str, Any]:
+        call_id = f"toolu_{self._request_id}{self._calls:02d}"
+        self._calls += 1
+        return {"type": "tool_use", "id": call_id, "name": call.name}
+
+    def _open(self, kind: Literal["thinking", "text"], block: dict[str, Any]) -> bytes:
+        if self._block == kind:
+            return b""
+        out = self._close() + self._start(block)
+        self._block = kind
+        return out
+
+    def _close(self) -> bytes:
+        """End the open block, if there is one."""
+        if self._block is None:
+            return b""
+        out = b""
+        if self._block == "thinking":
+            signature = signature_with(self._hidden) if self._hidden else SIGNATURE
+            out = self._delta({"type": "signature_delta", "signature": signature})
+        self._block, self._hidden = None, ""
+        return out + self._stop()
+
+    def _start(self, block: dict[str, Any]) -> bytes:
+        return typed_event({"type": "content_block_start", "index": self._blocks, "content_block": block})
+
+    def _delta(self, delta: dict[str, Any]) -> bytes:
+        return typed_event({"type": "content_block_delta", "index": self._blocks, "delta": delta})
+
+    def _stop(self) -> bytes:
+        self._blocks += 1
+        return typed_event({"type": "content_block_stop", "index": self._blocks - 1})
+
+    # --- parts ----------------------------------------------------------------------------------
+
+    def _message(self, content: list[dict[str, Any]], end: dict[str, Any], usage: Usage) -> dict[str, Any]:
+        head = {"id": f"msg_{self._request_id}", "type": "message", "role": "assistant", "model": self._model}
+        return {**head, "content": content, **end, "usage": _usage(usage)}
+
+    def _end(self, reason: AnswerEnd, stop: str | None, usage: Usage) -> dict[str, Any]:
+        if reason == "length":
+            is_limit = self._max_tokens is not None and 0 <= self._max_tokens <= usage.completion_tokens
+            return _end("max_tokens" if is_limit else "model_context_window_exceeded")
+        if reason == "tool_calls":
+            return _end("tool_use")
+        return _end("end_turn" if stop is None else "stop_sequence", stop)
+
+
+class CountDialect(MessagesDialect):
+    """Encodes the response to one request for the number of its tokens."""
+
+    def __init__(self, request_id: str, model: str) -> None:
+        super().__init__(request_id, model, stream=False, max_tokens=0, thoughts="none")
+
+    def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
+        del choices, model
+        return to_json({"input_tokens": usage.prompt_tokens})
+
+
+def _end(reason: str | None, stop: str | None = None) -> dict[str, Any]:
+    return {"stop_reason": reason, "stop_sequence": stop}
+
+
+def _usage(usage: Usage) -> dict[str, int]:
+    return {
+        "input_tokens": usage.prompt_tokens - usage.cached_tokens,
+        "cache_creation_input_tokens": 0,
+        "cache_read_input_tokens": usage.cached_tokens,
+        "output_tokens": usage.completion_tokens,
+    }
+
+
+def _input(call: ToolCall) -> dict[str, Any]:
+    arguments = parsed_arguments(call.arguments)
+    return arguments if isinstance(arguments, dict) else {}

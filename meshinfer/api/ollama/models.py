@@ -1,0 +1,216 @@
+"""The routes of Ollama's API that list, show, pull and delete models."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import (
+    Any,
+    NotRequired,  # pydantic needs these before Python 3.12
+)
+
+import trio
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+from typing_extensions import TypedDict
+
+from meshinfer.api.admin.pulling import delete_model, follow_pull, model_to_pull, take_found_model
+from meshinfer.api.backend import Backend, ModelEntry
+from meshinfer.api.body import read_json_object
+from meshinfer.api.errors import BadParameter, ollama_body
+from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.model_names import mesh_name
+from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 - a public name of this module
+from meshinfer.api.models import facts_in_time
+from meshinfer.api.ollama.details import capabilities, details, model_info
+from meshinfer.api.ollama.response import timestamp
+from meshinfer.api.request_fields import model_id_of
+from meshinfer.api.spec.endpoints import JSON, LINES, described
+from meshinfer.api.validation import what_is
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.config import Settings
+from meshinfer.models.catalogue import not_in_mesh
+from meshinfer.models.ollama_names import LATEST
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.model_files.pulls import Pull
+from meshinfer.text.files import read_object
+from meshinfer.text.infill import can_infill
+from meshinfer.text.template_files import template_sources
+
+VERSION = "0.40.0"
+"""The version of Ollama whose API this is. Clients refuse servers with a lower one than they know; VS Code wants 0.6.4."""
+
+_FOREVER_SECONDS = 100 * 365 * 86400
+"""Models stay loaded until somebody unloads them."""
+_MAX_BODY_BYTES = 1024 * 1024
+
+
+class _NamedModel(TypedDict):
+    model: str
+
+
+class _PullBody(_NamedModel):
+    stream: NotRequired[bool | None]
+
+
+class OllamaModelsApi:
+    """Everything below `/api` except chat and generate."""
+
+    def __init__(self, backend: Backend, settings: Settings, started: int) -> None:
+        """`started` is Unix time in seconds. It is used as date of the models, which is unknown."""
+        self._backend, self._settings, self._started = backend, settings, started
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/api/version", self._version),
+            Route("/api/tags", self._tags),
+            Route("/api/ps", self._loaded),
+            Route("/api/show", self._show, methods=["POST"]),
+            Route("/api/pull", self._pull, methods=["POST"]),
+            Route("/api/delete", self._delete, methods=["DELETE"]),
+            Route("/api/embed", self._embed, methods=["POST"]),
+            Route("/api/embeddings", self._embed, methods=["POST"]),
+            Route("/v1/embeddings", self._embed, methods=["POST"]),
+        ]
+
+    async def _version(self, request: Request) -> Response:
+        """The version of Ollama whose API this is."""
+        del request
+        return JSONResponse({"version": VERSION})
+
+    async def _tags(self, request: Request) -> Response:
+        """The models of the mesh."""
+        del request
+        held = self._backend.models()
+        cards = await self._cards({entry.model_id for entry in held})
+        modified = {"modified_at": timestamp(self._started)}
+        return await json_made_in_thread(
+            lambda: {"models": [{**_about(entry, *cards.get(entry.model_id, (None, 0))), **modified} for entry in held]}
+        )
+
+    async def _loaded(self, request: Request) -> Response:
+        """The models that are loaded."""
+        del request
+        held = {entry.model_id: entry for entry in self._backend.models()}
+        ready = [one for one in self._backend.instances() if one.state == "ready" and one.placement.model_id in held]
+        cards = await self._cards({one.placement.model_id for one in ready})
+        nodes = self._backend.topology().nodes
+        accelerated = {card.node_id for card in nodes if not card.accelerator.casefold().startswith("cpu")}
+        models: list[dict[str, Any]] = []
+        for instance in ready:
+            placement = instance.placement
+            card, context = cards.get(placement.model_id, (None, 0))
+            models.append(
+                {
+                    **_about(held[placement.model_id], card, context),
+                    "size": _resident_bytes(instance),
+                    "size_vram": _resident_bytes(instance, accelerated),
+                    "expires_at": timestamp(self._started + _FOREVER_SECONDS),
+                    "context_length": context or placement.context_tokens,
+                }
+            )
+        return JSONResponse({"models": models})
+
+    @described(body=_NamedModel)
+    async def _show(self, request: Request) -> Response:
+        """A model with its template, size and capabilities."""
+        body = await read_json_object(request, _MAX_BODY_BYTES)
+        await take_found_model(self._backend, _name_in(body))
+        held = {entry.model_id: entry for entry in self._backend.models()}
+        model_id = model_id_of(mesh_name(_name_in(body), held))
+        if model_id not in held:
+            raise not_in_mesh(model_id, held)
+        card = await self._backend.model_card(model_id)
+        directory = await self._backend.text_directory(model_id)
+        template, tools = await trio.to_thread.run_sync(_templates, directory)
+        inserts = await trio.to_thread.run_sync(can_infill, directory)
+        context = await self._backend.usable_context(model_id)
+        return JSONResponse(
+            {
+                "modelfile": f"FROM {model_id}\n",
+                "parameters": f"num_ctx {context}",
+                "template": template,
+                "details": details(card),
+                "model_info": model_info(card, context),
+                "capabilities": capabilities(template + tools, can_infill=inserts),
+                "modified_at": timestamp(self._started),
+            }
+        )
+
+    @described(body=_PullBody, media_types=(JSON, LINES))
+    async def _pull(self, request: Request) -> Any:
+        """Get a model to this node; the lines show the progress."""
+        body = await read_json_object(request, _MAX_BODY_BYTES)
+        model_id = model_to_pull(self._backend, _name_in(body))
+        form: dict[str, Any] = {"line": _progress, "last": {"status": "success"}, "error_body": ollama_body}
+        stream = body.get("stream") is not False
+        return follow_pull(self._backend, model_id, self._settings, stream=stream, **form)
+
+    @described(body=_NamedModel, media_types=())
+    async def _delete(self, request: Request) -> Response:
+        """Delete a model's files from this node."""
+        name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
+        held = (entry.model_id for entry in self._backend.models())
+        await delete_model(self._backend, model_id_of(mesh_name(name, held)))
+        return Response()
+
+    async def _embed(self, request: Request) -> Response:
+        """Always refused: models here generate text."""
+        del request
+        raise BadInput(
+            "embeddings are not supported: models here generate text",
+            do="use another server for embeddings; most programs have a setting of their own for it",
+        )
+
+    async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
+        """The cards that are here in time, each with the usable context."""
+
+        async def get(model_id: ModelId) -> tuple[ModelCard, int]:
+            return await self._backend.model_card(model_id), await self._backend.usable_context(model_id)
+
+        return await facts_in_time(get, model_ids)
+
+
+def _name_in(body: dict[str, Any]) -> str:
+    name = body.get("model") or body.get("name")  # its older form
+    if not isinstance(name, str):
+        raise BadParameter("model", what_is("model", name), expected="the name of a model")
+    return name
+
+
+def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> dict[str, Any]:
+    name = f"{entry.model_id}{LATEST}"  # clients look for names with a tag
+    return {
+        "name": name,
+        "model": name,
+        "size": entry.file_bytes,
+        "digest": entry.digest,
+        "details": details(card) | ({"context_length": context_tokens} if context_tokens else {}),
+    }
+
+
+def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> int:
+    """Memory of the instance, on these nodes or on all."""
+    seats = zip(instance.placement.seats, instance.reports, strict=True)
+    return sum(
+        report.resident_bytes for seat, report in seats if report and (node_ids is None or seat.node_id in node_ids)
+    )
+
+
+def _templates(directory: Path) -> tuple[str, str]:
+    """The chat template of a model, and the one for conversations with tools if it has another one."""
+    sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
+    return sources.chat or "", sources.tools or ""
+
+
+def _progress(pull: Pull) -> dict[str, Any]:
+    progress = pull.progress
+    if not progress.total_bytes:
+        return {"status": progress.what}
+    # Clients draw one bar per digest.
+    digest = hashlib.sha256(f"{pull.model_id} {progress.total_bytes}".encode()).hexdigest()
+    sizes = {"total": progress.total_bytes, "completed": progress.done_bytes}
+    return {"status": progress.what, "digest": f"sha256:{digest}", **sizes}

@@ -1,0 +1,350 @@
+"""Parses the bodies of Ollama's `/api/chat` and `/api/generate`. Pure.
+
+Ollama ignores fields and options that it does not know, and clients rely on that. Only what looks like a misspelt one is
+refused, and what would change the answer and is not supported. A request without a prompt loads the model, or frees its
+memory with `keep_alive: 0`.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Literal, TypeVar, cast
+
+from pydantic import BeforeValidator, Field, ValidationError
+from pydantic_core import from_json
+
+from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.large_json import to_json_in_steps
+from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
+from meshinfer.api.prompts import plain_text
+from meshinfer.api.request_fields import (
+    MAX_MESSAGES,
+    Int,
+    StopStrings,
+    TextContent,
+    TokenLimit,
+    Tolerant,
+    join_parts,
+    model_id_of,
+    parsed_arguments,
+    reasoning_arguments,
+    refuse_misspelt,
+    without_nulls,
+)
+from meshinfer.api.sampling_options import SamplingOptions, is_sampling_option, supported_sampling, with_sampling
+from meshinfer.api.sse import to_json
+from meshinfer.api.validation import bad_parameter, shown
+
+_Model = TypeVar("_Model", bound=Tolerant)
+
+DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
+"""Ollama's default sampling. In other protocols, the model's own suggestions apply."""
+
+THINK_LEVELS = ("low", "medium", "high", "max")
+
+MAX_CONTEXT_BYTES = 4 * 1024 * 1024
+"""Limit for the conversation in `context`, which is sent compressed."""
+
+_LIMIT_NAMES = ("max_tokens", "max_output_tokens", "max_completion_tokens", "n_predict")
+_OTHER_OPTIONS = ("stop", "num_predict", "num_ctx", *_LIMIT_NAMES)
+
+_UNITS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_DURATION_PART = r"(\d{1,12}(?:\.\d{0,12})?)(ns|us|µs|ms|s|m|h)"
+_DURATION = re.compile(rf"[+-]?(?:{_DURATION_PART})+", re.ASCII)
+_ALWAYS_SECONDS = 1e10
+"""Three centuries, for negative durations."""
+
+
+class Options(Tolerant, SamplingOptions):
+    """The options that a request may set. Those that tune Ollama's own engine are ignored."""
+
+    num_predict: TokenLimit | None = None
+    num_ctx: TokenLimit | None = None
+    stop: StopStrings | None = None
+    repeat_penalty: Annotated[float, Field(gt=0, le=10)] | None = None
+
+
+class _CalledFunction(Tolerant):
+    name: str
+    arguments: dict[str, Any] | str = Field(default_factory=dict[str, Any])
+
+
+class _ToolCall(Tolerant):
+    id: str = ""
+    function: _CalledFunction
+
+
+def _lower(role: Any) -> Any:
+    return role.lower() if isinstance(role, str) else role
+
+
+class _Message(Tolerant):
+    role: Annotated[Literal["system", "developer", "user", "assistant", "tool"], BeforeValidator(_lower)]
+    content: Annotated[str, BeforeValidator(join_parts, json_schema_input_type=TextContent)] = ""
+    thinking: str | None = None
+    images: list[Any] | None = None
+    tool_calls: Annotated[list[_ToolCall], Field(max_length=MAX_TOOLS)] | None = None
+    tool_name: str | None = None
+    name: str | None = None
+    tool_call_id: str | None = None
+
+
+class OllamaBody(Tolerant):
+    """The supported fields that both bodies have."""
+
+    model: Annotated[str, Field(min_length=1, max_length=256)]
+    stream: bool = True
+    options: Options = Options()
+    format: Any = None
+    """`json` or a schema."""
+    think: Any = None
+    """Whether the model reasons before it answers, or how much."""
+    keep_alive: Any = None
+    """Seconds, or a duration as in Go, such as `1h30m`. Negative: always."""
+    logprobs: bool = False
+    top_logprobs: Annotated[Int, Field(ge=0, le=20)] = 0
+    truncate: bool = True
+    """Drop the oldest turns of a conversation that does not fit. False: refuse it."""
+
+
+class ChatBody(OllamaBody):
+    """The supported fields of `/api/chat`."""
+
+    messages: list[_Message] = Field(default_factory=list[_Message])
+    tools: Annotated[list[ToolDefinition], Field(max_length=MAX_TOOLS)] | None = None
+
+
+class GenerateBody(OllamaBody):
+    """The supported fields of `/api/generate`."""
+
+    prompt: str = ""
+    system: str = ""
+    suffix: str = ""
+    """The text after the answer, for models with fill-in-the-middle tokens."""
+    raw: bool = False
+    context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
+
+
+Task = Literal["answer", "load", "unload"]
+
+
+@dataclass(frozen=True, slots=True)
+class OllamaRequest:
+    """A parsed request."""
+
+    body: OllamaBody
+    task: Task
+    ask: GenerationInput
+    conversation: tuple[Mapping[str, Any], ...] | None = None
+    """What the answer continues, for the `context` of the response. None: the response has none."""
+
+
+def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
+    """Parse the body of `/api/chat`. Call this in a thread.
+
+    Raises:
+        UnknownModel: this is not a valid model name.
+        BadParameter: a field is wrong or unsupported. The error names the first one.
+    """
+    given = _supported(body, ChatBody)
+    messages = given.get("messages")
+    if isinstance(messages, list):
+        if len(messages) > MAX_MESSAGES:
+            many = f"'messages' has {len(messages)} entries"
+            raise BadParameter("messages", many, expected=f"at most {MAX_MESSAGES}")
+        # One by one, so that other threads run in between.
+        given["messages"] = [_parse_message(index, message) for index, message in enumerate(messages)]
+    parsed = _validated(ChatBody, given)
+    if not parsed.messages:
+        return _without_prompt(parsed)
+    tools = tools_of(parsed.tools or (), None, parallel=True)
+    return OllamaRequest(
+        parsed, "answer", replace(_common(parsed, tools), messages=tuple(map(_for_template, parsed.messages)))
+    )
+
+
+def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
+    """Parse the body of `/api/generate`. Call this in a thread. Raises as `parse_chat` does."""
+    if body.get("template"):
+        what = "'template' is not supported: each model has its own"
+        raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
+    _refuse_images(body.get("images"), "images")
+    parsed = _validated(GenerateBody, _supported(body, GenerateBody))
+    if not (parsed.prompt or parsed.suffix):
+        return _without_prompt(parsed)
+    common = _common(parsed, None)
+    if parsed.suffix:  # as in Ollama, such a prompt has no system message and no earlier turns
+        return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,), suffix=parsed.suffix))
+    if parsed.raw:
+        for name in ("system", "context"):
+            if getattr(parsed, name):
+                raise BadParameter(name, f"'{name}' with 'raw'", expected="the whole prompt in 'prompt'")
+        return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,)))
+    earlier = _conversation_in(parsed.context) if parsed.context else []
+    system = [{"role": "system", "content": parsed.system}] if parsed.system else []
+    if system:
+        earlier = [message for message in earlier if message["role"] != "system"]
+    messages = (*system, *earlier, {"role": "user", "content": parsed.prompt})
+    plain = plain_text(messages)
+    return OllamaRequest(parsed, "answer", replace(common, messages=messages, plain_prompt=plain), messages)
+
+
+class ContextWriter:
+    """Makes the `context` of a response: an encoding of the conversation that only the server reads."""
+
+    def __init__(self, conversation: Sequence[Mapping[str, Any]]) -> None:
+        """Compresses everything but the answer. Call this in a thread: a long conversation takes a tenth of a second."""
+        self._compressor = zlib.compressobj()
+        self._data = self._compressor.compress(memoryview(to_json_in_steps(conversation))[:-1])  # without "]"
+
+    def with_answer(self, text: str) -> list[int]:
+        answer = to_json({"role": "assistant", "content": text})
+        return list(self._data + self._compressor.compress(b"," + answer + b"]") + self._compressor.flush())
+
+
+# --- parts ----------------------------------------------------------------------------------------
+
+
+def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
+    try:
+        reader = zlib.decompressobj()
+        text = reader.decompress(bytes(context), MAX_CONTEXT_BYTES)
+        messages = [_Message.model_validate(message) for message in from_json(text)]
+    except (ValueError, TypeError, zlib.error):  # pydantic's errors are ValueErrors
+        raise BadParameter(
+            "context",
+            "'context' is not from an answer of this server",
+            expected="the 'context' of an earlier answer, unchanged",
+            do="leave it out, or send the conversation to /api/chat",
+        ) from None
+    return [{"role": message.role, "content": message.content} for message in messages]
+
+
+def _without_prompt(body: OllamaBody) -> OllamaRequest:
+    frees = _keep_alive_seconds(body.keep_alive) == 0
+    common = replace(_common(body, None), answer_format=None)
+    # Any prompt does: loading ends with the first token, and freeing needs none.
+    ask = replace(common, prompts=((0,),), max_new_tokens=0 if frees else 1, unload=frees)
+    if frees:
+        ask = replace(ask, keep_alive_seconds=None)
+    return OllamaRequest(body, "unload" if frees else "load", ask)
+
+
+def _keep_alive_seconds(given: Any) -> float | None:
+    if given is None or given == "":
+        return None
+    text = str(given).strip()
+    try:
+        seconds = float(text)
+    except ValueError:
+        if not _DURATION.fullmatch(text):
+            what = f"'keep_alive' is {shown(given)}"
+            raise BadParameter("keep_alive", what, expected="seconds, or a duration such as '5m'") from None
+        seconds = sum(float(number) * _UNITS[unit] for number, unit in re.findall(_DURATION_PART, text, re.ASCII))
+        seconds = -seconds if text.startswith("-") else seconds
+    return seconds if 0 <= seconds < _ALWAYS_SECONDS else _ALWAYS_SECONDS
+
+
+def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
+    """A request with everything but the prompt."""
+    options = body.options
+    given = {"repetition_penalty": options.repeat_penalty, "top_logprobs": body.top_logprobs if body.logprobs else None}
+    ask = GenerationInput(
+        model_id=model_id_of(body.model),
+        template_arguments=_reasoning(body.think),
+        max_new_tokens=_positive(options.num_predict),
+        context_tokens=_positive(options.num_ctx),
+        stops=tuple(options.stop or ()),
+        sampling={**DEFAULT_SAMPLING, **without_nulls(given)},
+        tools=tools,
+        answer_format=_answer_format(body.format),
+        keep_alive_seconds=_keep_alive_seconds(body.keep_alive),
+        truncates=body.truncate,
+    )
+    ask = with_sampling(ask, options)
+    return replace(ask, seed=None) if (options.seed or 0) < 0 else ask
+
+
+def _positive(tokens: int | None) -> int | None:
+    """Ollama's defaults are -1 for "no limit" and 0 for "not set"."""
+    return tokens if tokens is not None and tokens > 0 else None
+
+
+def _reasoning(think: Any) -> dict[str, Any]:
+    if think is None or isinstance(think, bool):
+        return reasoning_arguments(think)
+    if think not in THINK_LEVELS:
+        levels = ", ".join(map(repr, THINK_LEVELS))
+        raise BadParameter("think", f"'think' is {shown(think)}", expected=f"true, false, {levels}")
+    return reasoning_arguments(None, think)
+
+
+def _answer_format(given: Any) -> AnswerFormat | None:
+    if isinstance(given, dict):
+        return AnswerFormat("json_schema", to_json(cast("dict[str, Any]", given)).decode())
+    if given == "json":
+        return AnswerFormat("json_object")
+    if given:
+        raise BadParameter("format", f"'format' is {shown(given)}", expected="'json' or a JSON schema")
+    return None
+
+
+def _for_template(message: _Message) -> Mapping[str, Any]:
+    """The message in the form that chat templates read."""
+    rendered: dict[str, Any] = {
+        "role": message.role,
+        "content": message.content,
+        "reasoning_content": message.thinking,
+        "name": message.tool_name or message.name,
+        "tool_call_id": message.tool_call_id,
+    }
+    if message.tool_calls:
+        rendered["tool_calls"] = [_call_for_template(call) for call in message.tool_calls]
+    return without_nulls(rendered)
+
+
+def _call_for_template(call: _ToolCall) -> Mapping[str, Any]:
+    arguments = call.function.arguments
+    given = parsed_arguments(arguments) if isinstance(arguments, str) else arguments
+    return {"id": call.id, "type": "function", "function": {"name": call.function.name, "arguments": given}}
+
+
+def _parse_message(index: int, message: Any) -> _Message:
+    if not isinstance(message, Mapping):
+        raise BadParameter(f"messages.{index}", f"'messages.{index}' is {shown(message)}", expected="an object")
+    fields = without_nulls(cast("Mapping[str, Any]", message))
+    _refuse_images(fields.get("images"), f"messages.{index}.images")
+    return _validated(_Message, fields, f"messages.{index}")
+
+
+def _refuse_images(images: Any, param: str) -> None:
+    if images:
+        what = f"'{param}' is not supported: models here read text only"
+        raise UnsupportedParameter(param, what, do="leave the images out, or ask a model elsewhere that sees")
+
+
+def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, Any]:
+    """The given fields and options."""
+    given = without_nulls(body)
+    # Some clients put options beside the messages, where OpenAI has them.
+    beside = {name: given.pop(name) for name in list(given) if is_sampling_option(name) or name in _OTHER_OPTIONS}
+    refuse_misspelt(given, model.model_fields)
+    if isinstance(options := given.get("options", {}), Mapping):
+        named = beside | without_nulls(cast("Mapping[str, Any]", options))
+        for name in _LIMIT_NAMES:
+            if name in named:
+                named.setdefault("num_predict", named.pop(name))
+        given["options"] = supported_sampling(named, Options.model_fields, "options")
+        refuse_misspelt(given["options"], Options.model_fields, "options")
+    return given
+
+
+def _validated(model: type[_Model], fields: Mapping[str, Any], inside: str = "") -> _Model:
+    try:
+        return model.model_validate(fields)
+    except ValidationError as error:
+        raise bad_parameter(error, inside) from None

@@ -1,0 +1,381 @@
+"""Adapter for OpenAI's chat completions: parses request bodies and encodes responses. Pure.
+
+`openai_fields` says which fields are ignored and which are refused.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any, Literal
+
+from msgspec import Raw
+from pydantic import BeforeValidator, Field, ValidationError
+
+from meshinfer.api.dialect import (
+    AnswerEnd,
+    Choice,
+    Dialect,
+    Ended,
+    GenerationInput,
+    RequestFacts,
+    TextPiece,
+    Timing,
+    Tools,
+    Usage,
+)
+from meshinfer.api.errors import BadParameter
+from meshinfer.api.openai.fields import supported_fields
+from meshinfer.api.openai.request import OpenAiBody, to_common_input
+from meshinfer.api.openai.response import OpenAiDialect, usage_json
+from meshinfer.api.openai.tools import (
+    MAX_TOOLS,
+    FunctionDefinition,
+    ToolDefinition,
+    call_json,
+    function_json,
+    functions_of,
+    tools_of,
+)
+from meshinfer.api.request_fields import (
+    MAX_MESSAGES,
+    Int,
+    TextContent,
+    Tolerant,
+    join_parts,
+    parsed_arguments,
+    reasoning_arguments,
+    refuse_misspelt,
+    without_nulls,
+)
+from meshinfer.api.spec.endpoints import EVENTS, JSON, described
+from meshinfer.api.spec.generation_schemas import ChatCompletion
+from meshinfer.api.sse import to_json
+from meshinfer.api.token_logprobs import token_logprob
+from meshinfer.api.validation import bad_parameter
+from meshinfer.text.completion import TextDelta, ToolCall
+from meshinfer.text.interface import TextSide
+
+# OpenAI allows 128 tools.
+MAX_TOOL_CALLS = 1024
+
+# Set by the renderer itself.
+_RESERVED_VARIABLES = frozenset(("messages", "tools", "add_generation_prompt"))
+
+
+# Clients send messages back as they have stored them, with fields of their own such as `parsed_arguments`. So unknown
+# fields are ignored.
+class _Function(Tolerant):
+    name: str
+    arguments: str
+
+
+class _ToolCall(Tolerant):
+    id: str = ""
+    type: Literal["function"] = "function"
+    function: _Function
+
+
+class _Message(Tolerant):
+    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    content: Annotated[str | None, BeforeValidator(join_parts, json_schema_input_type=TextContent | None)] = None
+    name: str | None = None
+    tool_calls: Annotated[list[_ToolCall], Field(max_length=MAX_TOOL_CALLS)] | None = None
+    function_call: _Function | None = None
+    """The old form of `tool_calls`."""
+    tool_call_id: str | None = None
+    reasoning_content: str | None = None
+    reasoning: str | None = None
+    """The same under another name."""
+    refusal: str | None = None
+    prefix: bool = False
+    """The last message is the beginning of the answer, as for DeepSeek and Mistral."""
+    partial: bool = False
+    """The same for Moonshot and Qwen."""
+
+
+Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max", "default"]
+
+
+class _Reasoning(Tolerant):
+    """OpenRouter's form of `reasoning_effort`."""
+
+    effort: Effort | None = None
+    enabled: bool | None = None
+
+
+class _Thinking(Tolerant):
+    """The form of DeepSeek, GLM and Kimi."""
+
+    type: Literal["enabled", "disabled", "adaptive", "auto"]
+
+
+class ChatBody(OpenAiBody):
+    """The supported fields of the request body."""
+
+    messages: Annotated[list[_Message], Field(min_length=1, max_length=MAX_MESSAGES)]
+    logprobs: bool = False
+    top_logprobs: Annotated[Int, Field(ge=0, le=20)] | None = None
+    reasoning_effort: Effort | None = None
+    reasoning: _Reasoning | None = None
+    thinking: _Thinking | None = None
+    continue_final_message: bool = False
+    """As `prefix` in the last message."""
+    tools: Annotated[list[ToolDefinition], Field(max_length=MAX_TOOLS)] | None = None
+    tool_choice: Any = None
+    parallel_tool_calls: bool = True
+    functions: Annotated[list[FunctionDefinition], Field(max_length=MAX_TOOLS)] | None = None
+    """The old form of `tools`."""
+    function_call: Any = None
+    """The old form of `tool_choice`."""
+    enable_thinking: bool | None = None
+    chat_template_kwargs: Annotated[dict[str, Any], Field(max_length=64)] | None = None
+    """Variables for the chat template. They replace those that follow from `enable_thinking` and `reasoning_effort`."""
+    truncation: Literal["auto", "disabled"] = "disabled"
+    """`auto` drops the oldest turns of a conversation that does not fit. The response has `dropped_messages`."""
+
+    @property
+    def uses_old_functions(self) -> bool:
+        """The client expects `function_call` in the answer."""
+        return bool(self.functions) and not self.tools
+
+
+def parse_chat(body: Mapping[str, Any]) -> ChatBody:
+    """Parse the request body. With thousands of messages this takes a tenth of a second, so call it in a thread then.
+
+    Raises:
+        BadParameter: a field is wrong, unknown or unsupported. The error names the first one.
+    """
+    served = supported_fields(body)
+    messages = served.get("messages")
+    if isinstance(messages, list):
+        if len(messages) > MAX_MESSAGES:
+            many = f"'messages' has {len(messages)} entries"
+            raise BadParameter("messages", many, expected=f"at most {MAX_MESSAGES}")
+        # One by one, so that other threads run in between.
+        served["messages"] = [_parse_message(index, message) for index, message in enumerate(messages)]
+    try:
+        parsed = ChatBody.model_validate(served)
+    except ValidationError as error:
+        raise bad_parameter(error) from None
+    if parsed.top_logprobs is not None and not parsed.logprobs:
+        raise BadParameter("top_logprobs", "'top_logprobs' without logprobs", expected="logprobs: true as well")
+    return parsed
+
+
+def _parse_message(index: int, message: Any) -> _Message:
+    given = without_nulls(message) if isinstance(message, Mapping) else message
+    try:
+        if isinstance(given, Mapping):
+            refuse_misspelt(given, _Message.model_fields, f"messages.{index}")
+        parsed = _Message.model_validate(given)
+    except ValidationError as error:
+        raise bad_parameter(error, f"messages.{index}") from None
+    if parsed.content is None and parsed.role not in ("assistant", "tool", "function"):
+        raise BadParameter(f"messages.{index}.content", f"message {index} has no content", expected="text")
+    return parsed
+
+
+@described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS))
+def adapt_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
+    """Answer a conversation, as in OpenAI's API."""
+    parsed = parse_chat(body)
+    completion_id = f"chatcmpl-{facts.request_id}"
+    return to_ask(parsed), ChatDialect(
+        parsed, completion_id, facts.created, heartbeat_as_delta=facts.heartbeat_as_delta
+    )
+
+
+def to_ask(body: ChatBody) -> GenerationInput:
+    """Convert the body to a protocol-independent request.
+
+    Raises:
+        UnknownModel: this is not a valid model name.
+        BadParameter: a field contradicts another one, or is malformed.
+    """
+    common = to_common_input(body, top_logprobs=(body.top_logprobs or 0) if body.logprobs else None)
+    return replace(
+        common,
+        messages=tuple(_for_template(message) for message in body.messages),
+        continues_last=body.continue_final_message or body.messages[-1].prefix or body.messages[-1].partial,
+        template_arguments=_template_arguments(body),
+        max_new_tokens=_max_new_tokens(body),
+        tools=_tools(body),
+        truncates=body.truncation == "auto",
+    )
+
+
+def _tools(body: ChatBody) -> Tools | None:
+    if body.functions and body.uses_old_functions:
+        return functions_of(body.functions, body.function_call)
+    return tools_of(body.tools or (), body.tool_choice, parallel=body.parallel_tool_calls)
+
+
+class ChatDialect(OpenAiDialect):
+    """Encodes the response to one chat completion."""
+
+    chunk_object = "chat.completion.chunk"
+
+    def __init__(self, body: ChatBody, completion_id: str, created: int, *, heartbeat_as_delta: bool = False) -> None:
+        """`created` is Unix time in seconds."""
+        super().__init__(body, completion_id, created, heartbeat_as_delta=heartbeat_as_delta)
+        self._logprobs_wanted = body.logprobs
+        self._has_old_calls = body.uses_old_functions
+        self._calls: Counter[int] = Counter()
+        """Number of calls that were sent, by choice."""
+        self._choices = body.n
+        self._has_begun = False
+        self._truncates = body.truncation == "auto"
+
+    # --- streamed -------------------------------------------------------------------------------
+
+    def begin(self, usage: Usage) -> bytes:
+        self._once = self._dropped(usage)
+        return b""
+
+    def piece(self, piece: TextPiece, model: TextSide) -> bytes:
+        logprobs = self._logprobs(piece.delta, model)
+        if not (piece.delta.text or piece.delta.reasoning or piece.delta.tool_calls) and logprobs is None:
+            return b""
+        out = self._roles()
+        if piece.delta.reasoning:
+            out += self._chunk(piece.index, {"reasoning_content": piece.delta.reasoning})
+        if piece.delta.text or logprobs is not None:
+            out += self._chunk(piece.index, {"content": piece.delta.text}, logprobs=logprobs)
+        for call in piece.delta.tool_calls:
+            out += self._chunk(piece.index, self._call_delta(piece.index, call))
+        return out
+
+    def _call_delta(self, index: int, call: ToolCall) -> dict[str, Any]:
+        if self._has_old_calls:
+            return {"function_call": function_json(call)}
+        number = self._calls[index]
+        self._calls[index] += 1
+        return {"tool_calls": [{"index": number, **call_json(call, self._head["id"], index, number)}]}
+
+    def ended(self, ended: Ended) -> bytes:
+        roles = self._roles()
+        self._head |= _nodes(ended.timing)  # from here on, so that the last chunk has them with and without usage
+        return roles + self._chunk(ended.index, {}, reason=self._reason(ended.reason))
+
+    # --- whole ----------------------------------------------------------------------------------
+
+    def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
+        out: list[dict[str, Any]] = []
+        for index, choice in enumerate(choices):
+            # OpenAI's schema requires `refusal` and `logprobs`, also when they are null.
+            calls = choice.delta.tool_calls
+            # Clients of OpenAI test for null to learn that there are only calls.
+            message: dict[str, Any] = {
+                "role": "assistant",
+                "content": choice.text if choice.text or not calls else None,
+                "refusal": None,
+            }
+            if choice.delta.reasoning:
+                message["reasoning_content"] = choice.delta.reasoning
+            if calls and self._has_old_calls:
+                message["function_call"] = function_json(calls[0])
+            elif calls:
+                response_id = self._head["id"]
+                message["tool_calls"] = [
+                    call_json(call, response_id, index, number) for number, call in enumerate(calls)
+                ]
+            logprobs = self._logprobs(choice.delta, model, empty=True)
+            reason = self._reason(choice.reason)
+            out.append({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason})
+        ours = {**self._dropped(usage), **_nodes(choices[0].timing)}
+        return to_json({**self._head, "object": "chat.completion", "choices": out, "usage": usage_json(usage), **ours})
+
+    # --- parts ----------------------------------------------------------------------------------
+
+    def _dropped(self, usage: Usage) -> dict[str, Any]:
+        return {"dropped_messages": usage.dropped_messages} if self._truncates else {}
+
+    def _reason(self, reason: AnswerEnd) -> str:
+        return "function_call" if reason == "tool_calls" and self._has_old_calls else reason
+
+    def _empty_piece(self) -> bytes:
+        return self._roles() or self._chunk(0, {})
+
+    def _roles(self) -> bytes:
+        """The first delta of each choice; empty after that. OpenAI's client fails if another choice than 0 begins."""
+        if self._has_begun:
+            return b""
+        self._has_begun = True
+        return b"".join(self._chunk(index, {"role": "assistant", "content": ""}) for index in range(self._choices))
+
+    def _chunk(
+        self,
+        index: int,
+        delta: dict[str, Any],
+        *,
+        reason: str | None = None,
+        logprobs: dict[str, Any] | None = None,
+    ) -> bytes:
+        # finish_reason must be present, and null until the end: clients read it without a default.
+        choice: dict[str, Any] = {"index": index, "delta": delta, "finish_reason": reason}
+        if logprobs is not None:
+            choice["logprobs"] = logprobs
+        return self._choice_event(choice)
+
+    def _logprobs(self, delta: TextDelta, model: TextSide, *, empty: bool = False) -> dict[str, Any] | None:
+        """The log-probabilities of a piece. None if not requested, or if it has no tokens (unless `empty`)."""
+        if not self._logprobs_wanted or not (delta.tokens or empty):
+            return None
+        # Encoded one by one, because encoding all at once would stop other threads for as long as it takes.
+        return {"content": [Raw(to_json(token_logprob(token, model))) for token in delta.tokens], "refusal": None}
+
+
+def _nodes(timing: Timing) -> dict[str, Any]:
+    return {"nodes": timing.node_names} if timing.node_names else {}
+
+
+def _max_new_tokens(body: ChatBody) -> int | None:
+    """The limit for new tokens. Clients also send 0 for "no limit"."""
+    return body.token_limit if body.token_limit is not None and body.token_limit > 0 else None
+
+
+def _template_arguments(body: ChatBody) -> dict[str, Any]:
+    """The variables by which chat templates switch reasoning, and those that the client names itself."""
+    given = body.chat_template_kwargs or {}
+    for name in given:
+        if name in _RESERVED_VARIABLES or not name.isidentifier():
+            raise BadParameter(
+                f"chat_template_kwargs.{name[:64]}",
+                f"'chat_template_kwargs' sets {name[:64]!r}",
+                expected="names of variables that the model's chat template reads, such as 'enable_thinking'",
+            )
+    reasoning = body.reasoning or _Reasoning()
+    effort = body.reasoning_effort or reasoning.effort
+    thinks = reasoning.enabled if body.enable_thinking is None else body.enable_thinking
+    if thinks is None and body.thinking is not None:
+        thinks = {"enabled": True, "disabled": False}.get(body.thinking.type)
+    return {**reasoning_arguments(thinks, None if effort == "default" else effort), **given}
+
+
+def _for_template(message: _Message) -> dict[str, Any]:
+    """A message for the chat template, in today's form: old and odd roles are replaced, arguments become objects."""
+    out: dict[str, Any] = {
+        "role": {"developer": "system", "function": "tool"}.get(message.role, message.role),
+        "content": message.content if message.content is not None else message.refusal or "",
+    }
+    if message.name is not None:
+        out["name"] = message.name
+    if message.tool_call_id is not None:
+        out["tool_call_id"] = message.tool_call_id
+    if (reasoning := message.reasoning_content or message.reasoning) is not None:
+        out["reasoning_content"] = reasoning
+    calls = [(call.id, call.function) for call in message.tool_calls or ()]
+    if message.function_call is not None and not calls:
+        calls = [("", message.function_call)]
+    if calls:
+        out["tool_calls"] = [
+            {
+                "id": call_id,
+                "type": "function",
+                "function": {"name": function.name, "arguments": parsed_arguments(function.arguments)},
+            }
+            for call_id, function in calls
+        ]
+    return out

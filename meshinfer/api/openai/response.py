@@ -1,0 +1,76 @@
+"""What the responses to OpenAI's chat completions and legacy completions have in common. Pure."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshinfer.api.dialect import Usage
+from meshinfer.api.errors import openai_body
+from meshinfer.api.openai.request import OpenAiBody
+from meshinfer.api.sse import CONTENT_TYPE, DONE, comment, data_event, to_json
+from meshinfer.base.errors import MeshinferError
+from meshinfer.wire.requests import Waiting
+
+
+class OpenAiDialect:
+    """The parts of a `Dialect` that do not depend on the form of a choice."""
+
+    content_type = CONTENT_TYPE
+    chunk_object: str
+    """The field `object` of each chunk of a stream."""
+
+    def __init__(self, body: OpenAiBody, completion_id: str, created: int, *, heartbeat_as_delta: bool = False) -> None:
+        """`created` is Unix time in seconds."""
+        self.stream = body.stream
+        self._usage_wanted = body.wants_usage_in_stream
+        self._heartbeat_as_delta = heartbeat_as_delta
+        self._head: dict[str, Any] = {"id": completion_id, "created": created, "model": body.model}
+        self._once: dict[str, Any] = {}
+        """Further fields of the next chunk."""
+
+    def begin(self, usage: Usage) -> bytes:
+        del usage
+        return b""
+
+    def complete(self, usage: Usage) -> bytes:
+        last = self._event({"choices": [], "usage": usage_json(usage)}) if self._usage_wanted else b""
+        return last + DONE
+
+    def failed(self, error: MeshinferError) -> bytes:
+        # Without [DONE], because that means that the answer is complete.
+        return data_event(openai_body(error))
+
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        if self._heartbeat_as_delta:
+            return self._empty_piece()
+        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
+
+    def error_body(self, error: MeshinferError) -> bytes:
+        return to_json(openai_body(error))
+
+    def _empty_piece(self) -> bytes:
+        """A chunk that adds nothing to the answer."""
+        raise NotImplementedError
+
+    def _choice_event(self, choice: dict[str, Any]) -> bytes:
+        # If usage was requested, all chunks before the last one have null, like OpenAI's.
+        return self._event({"choices": [choice], **({"usage": None} if self._usage_wanted else {})})
+
+    def _event(self, rest: dict[str, Any]) -> bytes:
+        once, self._once = self._once, {}
+        return data_event({**self._head, "object": self.chunk_object, **rest, **once})
+
+
+def usage_json(usage: Usage) -> dict[str, Any]:
+    """Details are given where there are any."""
+    details: dict[str, Any] = {}
+    if usage.reasoning_tokens:
+        details["completion_tokens_details"] = {"reasoning_tokens": usage.reasoning_tokens}
+    if usage.cached_tokens:
+        details["prompt_tokens_details"] = {"cached_tokens": usage.cached_tokens}
+    return {
+        "prompt_tokens": usage.prompt_tokens,
+        "completion_tokens": usage.completion_tokens,
+        "total_tokens": usage.prompt_tokens + usage.completion_tokens,
+        **details,
+    }

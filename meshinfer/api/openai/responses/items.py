@@ -1,0 +1,133 @@
+"""Converts the input items of OpenAI's Responses to the messages that chat templates expect. Pure.
+
+One answer of a model is several items: its reasoning, its text, and each of its tool calls. Templates expect them in one
+message, so items of the assistant are joined until something else follows. What a model here cannot read is refused by
+name, except in the result of a tool, where the model is told what is missing: agents send it with every later request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.openai.responses.tools import shown_name
+from meshinfer.api.request_fields import parsed_arguments, text_field
+from meshinfer.api.validation import shown, what_is
+from meshinfer.base.long_text import join_in_steps
+
+Item = Mapping[str, Any]
+
+_TEXTS = ("input_text", "output_text", "text", "summary_text", "reasoning_text")
+
+
+def items_of(given: Any) -> tuple[Item, ...]:
+    """The items of `input`, which is a text or a list.
+
+    Raises:
+        BadParameter: it is neither.
+    """
+    if isinstance(given, str):
+        return ({"role": "user", "content": given},)
+    if not isinstance(given, list):
+        raise BadParameter("input", f"'input' is {shown(given)}", expected="text or a list of items")
+    for index, item in enumerate(given):
+        if not isinstance(item, Mapping):
+            raise BadParameter(f"input.{index}", f"'input.{index}' is {shown(item)}", expected="an item")
+    return tuple(given)
+
+
+def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[dict[str, Any], ...]:
+    """The conversation, beginning with the instructions if there are any.
+
+    Raises:
+        BadParameter: an item is malformed, or a model here cannot read it.
+    """
+    turns: list[list[dict[str, Any]]] = [[{"role": "system", "content": instructions}]] if instructions else []
+    for index, item in enumerate(items):
+        message = _message(item, f"input.{index}")
+        if turns and _continues(turns[-1][-1], message):
+            turns[-1].append(message)
+        else:
+            turns.append([message])
+    return tuple(map(_joined, turns))
+
+
+def _continues(last: Item, message: Item) -> bool:
+    """Whether both belong to one answer, which has reasoning, then text, then calls."""
+    only_calls_follow = "tool_calls" in last or last["content"]
+    return last["role"] == message["role"] == "assistant" and ("tool_calls" in message or not only_calls_follow)
+
+
+def _joined(messages: Sequence[Item]) -> dict[str, Any]:
+    turn = dict(messages[0])
+    for name in ("content", "reasoning_content"):
+        if texts := [message[name] for message in messages if name in message]:
+            turn[name] = join_in_steps(texts)
+    if calls := [call for message in messages for call in message.get("tool_calls", ())]:
+        turn["tool_calls"] = calls
+    return turn
+
+
+def _message(item: Item, path: str) -> dict[str, Any]:
+    """The message for one item."""
+    match item.get("type") or "message":
+        case "message":
+            role = item.get("role")
+            if role not in ("system", "developer", "user", "assistant"):
+                known = "'system', 'developer', 'user' or 'assistant'"
+                raise BadParameter(f"{path}.role", what_is(f"{path}.role", role), expected=known)
+            return {"role": role, "content": _text(item.get("content"), f"{path}.content")}
+        case "reasoning":
+            given = "content" if item.get("content") else "summary"
+            return _assistant(reasoning_content=_text(item.get(given) or "", f"{path}.{given}", separator="\n"))
+        case "function_call":
+            name = shown_name(text_field(item, "name", path), item.get("namespace"))
+            return _call(item, path, name, parsed_arguments(text_field(item, "arguments", path) or "{}"))
+        case "custom_tool_call":
+            name = shown_name(text_field(item, "name", path), item.get("namespace"))
+            return _call(item, path, name, {"input": text_field(item, "input", path)})
+        case "function_call_output" | "custom_tool_call_output":
+            text = _text(item.get("output"), f"{path}.output", separator="\n", in_result=True)
+            if item.get("call_id") is None and item.get("name") is not None:
+                # News from the agent, such as a new goal, in the form of a result without a call.
+                return {"role": "user", "content": f"{shown_name(item['name'], item.get('namespace'))}: {text}"}
+            return {"role": "tool", "tool_call_id": text_field(item, "call_id", path), "content": text}
+        case kind:
+            what = f"'{path}' is of type {shown(kind)}"
+            known = "messages, reasoning, function calls and custom tool calls, with their outputs"
+            raise UnsupportedParameter(f"{path}.type", what, expected=known, do="leave it out")
+
+
+def _call(item: Item, path: str, name: str, arguments: Any) -> dict[str, Any]:
+    function = {"name": name, "arguments": arguments}
+    return _assistant(tool_calls=[{"id": text_field(item, "call_id", path), "type": "function", "function": function}])
+
+
+def _assistant(**fields: Any) -> dict[str, Any]:
+    return {"role": "assistant", "content": "", **fields}
+
+
+def _text(content: Any, path: str, *, separator: str = "", in_result: bool = False) -> str:
+    if isinstance(content, str):
+        return content
+    if not isinstance(content, list):
+        raise BadParameter(path, what_is(path, content), expected="text or a list of parts")
+    return join_in_steps(list(_part_texts(content, path, in_result=in_result)), separator)
+
+
+def _part_texts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[str]:
+    for index, part in enumerate(parts):
+        where = f"{path}.{index}"
+        kind = part.get("type") if isinstance(part, Mapping) else None
+        if kind in _TEXTS:
+            yield text_field(part, "text", where)
+        elif kind == "refusal":
+            yield text_field(part, "refusal", where)
+        elif not isinstance(kind, str):
+            raise BadParameter(where, f"'{where}' is {shown(part)}", expected="a part with a type and a text")
+        elif in_result:
+            yield f"[{kind}, which you cannot read]"
+        else:
+            what = f"'{where}' is of type {shown(kind)}"
+            raise UnsupportedParameter(where, what, expected="text", do="leave it out: models here read text")

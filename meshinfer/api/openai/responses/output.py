@@ -1,0 +1,254 @@
+"""Encodes the output of OpenAI's Responses: its items, and the events of a stream. Pure.
+
+Reasoning, text and each tool call are items of their own. In a stream an item is open until the next one begins:
+
+    response.created, response.in_progress,
+    response.output_item.added, response.content_part.added, response.output_text.delta …,
+    response.output_text.done, response.content_part.done, response.output_item.done, …,
+    response.completed (or `incomplete`, or `failed`)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from meshinfer.api.dialect import Choice, Ended, TextPiece, Usage
+from meshinfer.api.errors import openai_body
+from meshinfer.api.openai.responses.tools import Offered, call_item
+from meshinfer.api.sse import CONTENT_TYPE, to_json, typed_event
+from meshinfer.base.errors import MeshinferError
+from meshinfer.text.completion import ToolCall
+from meshinfer.text.interface import TextSide
+from meshinfer.wire.requests import Waiting
+
+
+@dataclass(frozen=True, slots=True)
+class _Form:
+    """How an item with text is written."""
+
+    item: Mapping[str, Any]
+    prefix: str
+    """Prefix of the item's id."""
+    parts: str
+    """The field of the item with its parts. There is only one part."""
+    part: Mapping[str, Any]
+    part_event: str
+    text_event: str
+    index: str
+    """The field of an event with the index of the part."""
+    extra: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """Further fields of each event with text."""
+
+
+_MESSAGE = _Form(
+    {"type": "message", "role": "assistant"},
+    "msg",
+    "content",
+    {"type": "output_text", "annotations": [], "logprobs": []},
+    "response.content_part",
+    "response.output_text",
+    "content_index",
+    {"logprobs": []},
+)
+_REASONING = _Form(
+    {"type": "reasoning", "summary": []},
+    "rs",
+    "content",
+    {"type": "reasoning_text"},
+    "response.content_part",
+    "response.reasoning_text",
+    "content_index",
+)
+# Most clients show only the summary. None is made, so it is the reasoning itself.
+_SUMMARY = _Form(
+    {"type": "reasoning"},
+    "rs",
+    "summary",
+    {"type": "summary_text"},
+    "response.reasoning_summary_part",
+    "response.reasoning_summary_text",
+    "summary_index",
+)
+
+# Clients wait before they retry after the first, and compact the conversation after the second.
+_FAILURE_CODES = {"queue_full": "rate_limit_exceeded", "context_length_exceeded": "context_length_exceeded"}
+
+Keep = Callable[[Mapping[str, Any]], None]
+
+
+class ResponsesDialect:
+    """Encodes the response to one request."""
+
+    content_type = CONTENT_TYPE
+
+    def __init__(
+        self,
+        request_id: str,
+        head: Mapping[str, Any],
+        *,
+        stream: bool,
+        summarised: bool,
+        offered: Mapping[str, Offered],
+        keep: Keep,
+    ) -> None:
+        """
+        Args:
+            request_id: 32 hex digits.
+            head: the fields of the response that are known at its start.
+            stream: the client wants events.
+            summarised: the client wants a summary of the reasoning.
+            offered: the tools that the model may call.
+            keep: is called with the complete response.
+        """
+        self.stream = stream
+        self._request_id = request_id
+        self._head = head
+        self._reasoning = _SUMMARY if summarised else _REASONING
+        self._offered = offered
+        self._keep = keep
+        self._events = 0
+        self._items: list[dict[str, Any]] = []
+        """Complete items."""
+        self._form: _Form | None = None
+        """That of the open item."""
+        self._text = ""
+        """That of the open item."""
+        self._ended: Ended | None = None
+
+    # --- streamed -------------------------------------------------------------------------------
+
+    def begin(self, usage: Usage) -> bytes:
+        del usage
+        return b"" if self._events else self._lifecycle("response.created") + self._lifecycle("response.in_progress")
+
+    def piece(self, piece: TextPiece, model: TextSide) -> bytes:
+        del model
+        delta = piece.delta
+        out = self._add(self._reasoning, delta.reasoning) if delta.reasoning else b""
+        out += self._add(_MESSAGE, delta.text) if delta.text else b""
+        return out + b"".join(map(self._call, delta.tool_calls))
+
+    def ended(self, ended: Ended) -> bytes:
+        self._ended = ended
+        return self._close()
+
+    def complete(self, usage: Usage) -> bytes:
+        response = self._complete(usage)
+        return self._event({"type": f"response.{response['status']}", "response": response})
+
+    def failed(self, error: MeshinferError) -> bytes:
+        code = _FAILURE_CODES.get(error.code, "server_error")
+        details = {"code": code, "message": openai_body(error)["error"]["message"]}
+        failed = {"status": "failed", "error": details, "output": self._items}
+        return self._event({"type": "response.failed", "response": {**self._head, **failed}})
+
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        del waiting
+        # Not a comment: Codex gives up after 5 minutes without an event.
+        return self.begin(Usage(0, 0)) or self._lifecycle("response.in_progress")
+
+    # --- whole ----------------------------------------------------------------------------------
+
+    def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
+        (choice,) = choices
+        self.piece(TextPiece(0, choice.delta), model)
+        self.ended(Ended(0, choice.reason, choice.stop))
+        return to_json(self._complete(usage))
+
+    def error_body(self, error: MeshinferError) -> bytes:
+        return to_json(openai_body(error))
+
+    # --- items ----------------------------------------------------------------------------------
+
+    def _add(self, form: _Form, text: str) -> bytes:
+        """Add text to the open item, or to a new one."""
+        out = b""
+        if self._form is not form:
+            out = self._close()
+            self._form = form
+            out += self._item_event("added", {**self._open_item(form), "status": "in_progress", form.parts: []})
+            out += self._part_event(form, f"{form.part_event}.added", part={**form.part, "text": ""})
+        self._text += text
+        return out + self._part_event(form, f"{form.text_event}.delta", delta=text, **form.extra)
+
+    def _close(self) -> bytes:
+        """End the open item, if there is one."""
+        form, text = self._form, self._text
+        if form is None:
+            return b""
+        part = {**form.part, "text": text}
+        out = self._part_event(form, f"{form.text_event}.done", text=text, **form.extra)
+        out += self._part_event(form, f"{form.part_event}.done", part=part)
+        item = {**self._open_item(form), "status": "completed", form.parts: [part]}
+        self._form, self._text = None, ""
+        return out + self._done(item)
+
+    def _call(self, call: ToolCall) -> bytes:
+        out = self._close()
+        item = call_item(call, self._offered)
+        is_custom = item["type"] == "custom_tool_call"
+        argument, event = (
+            ("input", "response.custom_tool_call_input")
+            if is_custom
+            else ("arguments", "response.function_call_arguments")
+        )
+        text = item[argument]
+        item = {**item, "id": self._id("ctc" if is_custom else "fc"), "call_id": self._id("call")}
+        place = {"item_id": item["id"], "output_index": len(self._items)}
+        out += self._item_event("added", {**item, "status": "in_progress", argument: ""})
+        out += self._event({"type": f"{event}.delta", **place, "delta": text})
+        out += self._event({"type": f"{event}.done", **place, argument: text, "name": item["name"]})
+        return out + self._done({**item, "status": "completed"})
+
+    def _done(self, item: dict[str, Any]) -> bytes:
+        out = self._item_event("done", item)
+        self._items.append(item)
+        return out
+
+    def _open_item(self, form: _Form) -> dict[str, Any]:
+        return {"id": self._id(form.prefix), **form.item}
+
+    def _id(self, prefix: str) -> str:
+        """The id of the open item."""
+        return f"{prefix}_{self._request_id}{len(self._items):02d}"
+
+    # --- events ---------------------------------------------------------------------------------
+
+    def _event(self, value: dict[str, Any]) -> bytes:
+        self._events += 1
+        return typed_event({**value, "sequence_number": self._events - 1})
+
+    def _lifecycle(self, kind: str) -> bytes:
+        return self._event({"type": kind, "response": {**self._head, "status": "in_progress"}})
+
+    def _item_event(self, kind: str, item: dict[str, Any]) -> bytes:
+        return self._event({"type": f"response.output_item.{kind}", "output_index": len(self._items), "item": item})
+
+    def _part_event(self, form: _Form, kind: str, **fields: Any) -> bytes:
+        place = {"item_id": self._id(form.prefix), "output_index": len(self._items), form.index: 0}
+        return self._event({"type": kind, **place, **fields})
+
+    def _complete(self, usage: Usage) -> dict[str, Any]:
+        assert self._ended is not None
+        is_cut = self._ended.reason == "length"
+        response = {
+            **self._head,
+            "status": "incomplete" if is_cut else "completed",
+            "incomplete_details": {"reason": "max_output_tokens"} if is_cut else None,
+            "output": self._items,
+            "usage": _usage(usage),
+        }
+        self._keep(response)
+        return response
+
+
+def _usage(usage: Usage) -> dict[str, Any]:
+    return {
+        "input_tokens": usage.prompt_tokens,
+        "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},
+        "output_tokens": usage.completion_tokens,
+        "output_tokens_details": {"reasoning_tokens": usage.reasoning_tokens},
+        "total_tokens": usage.prompt_tokens + usage.completion_tokens,
+    }

@@ -1,0 +1,217 @@
+"""OpenAI's Responses: parses request bodies, and serves the responses that this node remembers.
+
+New versions of OpenAI's clients and of Codex send new fields, so unknown fields are ignored, unless they look like a
+misspelling of a known one. Null means absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Literal
+
+from msgspec import Raw
+from pydantic import Field, ValidationError, WithJsonSchema
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.large_json import to_json_in_steps
+from meshinfer.api.openai.request import answer_format_of
+from meshinfer.api.openai.responses.items import Item, items_of, template_messages
+from meshinfer.api.openai.responses.output import ResponsesDialect
+from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
+from meshinfer.api.openai.responses.tools import callable_tools, offered_tools
+from meshinfer.api.openai.tools import MAX_TOOLS
+from meshinfer.api.request_fields import (
+    MAX_MESSAGES,
+    StopStrings,
+    TokenLimit,
+    Tolerant,
+    model_id_of,
+    reasoning_arguments,
+    refuse_misspelt,
+)
+from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.spec.endpoints import EVENTS, JSON, described
+from meshinfer.api.spec.generation_schemas import OpenAiResponse
+from meshinfer.api.sse import to_json
+from meshinfer.api.validation import bad_parameter
+
+MAX_METADATA_BYTES = 16 * 1024
+"""OpenAI allows 16 pairs of up to 576 characters. Each event about the whole response repeats them."""
+
+# Fields that would change the answer and are not supported, with the values that ask for what happens anyway.
+_NOT_SERVED: Mapping[str, tuple[tuple[Any, ...], str]] = {
+    "background": ((False,), "a response lives as long as its connection"),
+    "conversation": ((), "nodes store no conversations: use 'previous_response_id' or send all items"),
+    "prompt": ((), "nodes store no prompts"),
+    "top_logprobs": ((0,), "log-probabilities are only given by /v1/chat/completions"),
+    "moderation": ((), "nothing here moderates texts"),
+}
+
+# Names of chat completions. OpenAI refuses them here, too.
+_FOREIGN: Mapping[str, str] = {
+    "max_tokens": "max_output_tokens",
+    "max_completion_tokens": "max_output_tokens",
+    "response_format": "text.format",
+    "reasoning_effort": "reasoning.effort",
+}
+
+
+class _Reasoning(Tolerant):
+    effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+    summary: str | None = None
+    generate_summary: str | None = None
+    """The old name of `summary`."""
+
+
+class _Text(Tolerant):
+    format: dict[str, Any] | None = None
+    verbosity: Literal["medium"] | None = None
+
+
+_INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "object"}}, {"type": "null"}]}
+
+
+class ResponsesBody(Tolerant, SamplingOptions):
+    """The supported fields of the request body. Items and tools are checked when they are converted."""
+
+    model: Annotated[str, Field(min_length=1, max_length=256)]
+    input: Annotated[Any, WithJsonSchema(_INPUT)] = None
+    instructions: str | None = None
+    previous_response_id: str | None = None
+    max_output_tokens: TokenLimit | None = None
+    stop: StopStrings | None = None
+    tools: Annotated[list[Any], Field(max_length=MAX_TOOLS)] | None = None
+    tool_choice: Any = "auto"
+    parallel_tool_calls: bool = True
+    text: _Text = _Text()
+    reasoning: _Reasoning = _Reasoning()
+    store: bool = True
+    stream: bool = False
+    truncation: Literal["auto", "disabled"] = "disabled"
+    """`auto` drops the oldest items of a conversation that does not fit."""
+    metadata: dict[str, Any] | None = None
+
+
+def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
+    """Parse the request body.
+
+    Raises:
+        BadParameter: a field is wrong or unsupported. The error names the first one.
+    """
+    given = supported_sampling(body, ResponsesBody.model_fields)
+    for name, (harmless, reason) in _NOT_SERVED.items():
+        if name in given and given[name] not in harmless:
+            raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
+    refuse_misspelt(given, ResponsesBody.model_fields, foreign=_FOREIGN)
+    try:
+        parsed = ResponsesBody.model_validate(given)
+    except ValidationError as error:
+        raise bad_parameter(error) from None
+    if (size := len(to_json_in_steps(parsed.metadata or {}))) > MAX_METADATA_BYTES:
+        raise BadParameter("metadata", f"'metadata' has {size} bytes", expected=f"at most {MAX_METADATA_BYTES}")
+    if parsed.input is None and parsed.previous_response_id is None:
+        raise BadParameter("input", "'input' is missing", do="add it")
+    return parsed
+
+
+class ResponsesApi:
+    """POST /v1/responses, and GET and DELETE /v1/responses/{id}."""
+
+    def __init__(self, memory: ResponseMemory | None = None) -> None:
+        self._memory = memory or ResponseMemory()
+
+    def routes(self) -> list[Route]:
+        """Those besides POST, which is answered like all requests that generate text."""
+        path = "/v1/responses/{response_id}"
+        return [Route(path, self._get), Route(path, self._delete, methods=["DELETE"])]
+
+    @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS))
+    def adapt(self, body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
+        """Answer a conversation, as in OpenAI's Responses API."""
+        parsed = parse_responses(body)
+        previous = self._memory.previous(parsed.previous_response_id) if parsed.previous_response_id else None
+        given = items_of(parsed.input or [])
+        new = tuple(self._memory.referred(item, f"input.{index}") for index, item in enumerate(given))
+        items = (*previous.items, *new) if previous else new
+        if not 0 < len(items) <= MAX_MESSAGES:
+            raise BadParameter("input", f"the conversation has {len(items)} items", expected=f"1 to {MAX_MESSAGES}")
+        offered = offered_tools(parsed.tools or ())
+        asked = GenerationInput(
+            model_id=model_id_of(parsed.model),
+            messages=template_messages(parsed.instructions, items),
+            template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
+            # Clients also send 0 for "no limit".
+            max_new_tokens=limit if (limit := parsed.max_output_tokens) and limit > 0 else None,
+            stops=tuple(parsed.stop or ()),
+            tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
+            answer_format=answer_format_of(parsed.text.format, "text.format"),
+            truncates=parsed.truncation == "auto",
+        )
+        size_bytes = len(to_json_in_steps(new)) + (previous.size_bytes if previous else 0)
+
+        def keep(response: Mapping[str, Any]) -> None:
+            if parsed.store:
+                output: Sequence[Item] = response["output"]
+                self._memory.keep(Remembered(response, (*items, *output), size_bytes + len(to_json(output))))
+
+        dialect = ResponsesDialect(
+            facts.request_id,
+            _head(parsed, facts),
+            stream=parsed.stream,
+            summarised=bool(parsed.reasoning.summary or parsed.reasoning.generate_summary),
+            offered=offered,
+            keep=keep,
+        )
+        return with_sampling(asked, parsed), dialect
+
+    @described(answer=OpenAiResponse)
+    async def _get(self, request: Request) -> Response:
+        """A response that this node remembers."""
+        response = self._memory.get(request.path_params["response_id"])
+        return await json_made_in_thread(lambda: response)
+
+    async def _delete(self, request: Request) -> Response:
+        """Forget a response."""
+        response_id = request.path_params["response_id"]
+        self._memory.forget(response_id)
+        return JSONResponse({"id": response_id, "object": "response", "deleted": True})
+
+
+def _head(body: ResponsesBody, facts: RequestFacts) -> dict[str, Any]:
+    """The fields of the response that are known at its start. OpenAI's schema requires most of them.
+
+    What the client has sent may be large, and is in several events of a stream. So it is encoded once, here.
+    """
+    sent = {
+        "instructions": body.instructions,
+        "metadata": body.metadata or {},
+        "text": {"format": body.text.format or {"type": "text"}},
+        "tool_choice": body.tool_choice,
+        "tools": body.tools or [],
+    }
+    return {
+        **{name: Raw(to_json_in_steps(value)) for name, value in sent.items()},
+        "id": f"resp_{facts.request_id}",
+        "object": "response",
+        "created_at": facts.created,
+        "status": "in_progress",
+        "background": False,
+        "error": None,
+        "incomplete_details": None,
+        "max_output_tokens": body.max_output_tokens,
+        "model": body.model,
+        "output": [],
+        "parallel_tool_calls": body.parallel_tool_calls,
+        "previous_response_id": body.previous_response_id,
+        "reasoning": {"effort": body.reasoning.effort, "summary": body.reasoning.summary},
+        "store": body.store,
+        "temperature": body.temperature,
+        "top_p": body.top_p,
+        "truncation": body.truncation,
+        "usage": None,
+    }

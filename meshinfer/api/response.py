@@ -1,0 +1,214 @@
+"""Sends a generation as an HTTP response, streamed or complete.
+
+The status of a streamed response waits for the first token or error, so that early failures get a proper HTTP status
+and error body. After `api_first_token_wait_seconds` without either (the model is still being placed or loaded, or the
+prompt is long) it is sent as 200, followed by heartbeats. Later errors are reported inside the stream, in the
+protocol's form.
+
+When the client disconnects, the whole generation is cancelled: one task only waits for that. This also works for
+responses that are not streamed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+from starlette.types import Receive, Scope, Send
+
+from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
+from meshinfer.api.disconnecting import cancel_when_client_leaves
+from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, status_of
+from meshinfer.api.generation import Generation
+from meshinfer.api.in_flight import InFlight
+from meshinfer.base.errors import MeshinferError, QueueFull
+from meshinfer.config import Settings
+from meshinfer.text.completion import TextDelta, ToolCall
+from meshinfer.wire.requests import Generated, Waiting
+
+FAREWELL_SECONDS = 60.0
+"""Time for the client to receive what is already generated. A laptop takes up to half a minute to change its Wi-Fi."""
+
+
+class GenerationResponse:
+    """The ASGI response for a generation."""
+
+    def __init__(
+        self,
+        request_id: str,
+        generation: Generation,
+        dialect: Dialect,
+        in_flight: InFlight,
+        settings: Settings,
+        *,
+        streams_context_error: bool = False,
+    ) -> None:
+        """`streams_context_error`: a stream reports a prompt that is too long as an event, not with a status."""
+        self._streams_context_error = streams_context_error
+        self._request_id = request_id
+        self._generation = generation
+        self._dialect = dialect
+        self._in_flight = in_flight
+        self._settings = settings
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        del scope  # ASGI passes it
+        out = _Out(send, self._dialect, self._headers)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
+                # Without a buffer, so that a client that does not read stops its own generation.
+                report, happenings = trio.open_memory_channel[GenerationEvent](0)
+                nursery.start_soon(self._generate, report, nursery.cancel_scope)
+                await (self._stream if self._dialect.stream else self._whole)(happenings, out)
+                nursery.cancel_scope.cancel()
+        except MeshinferError as error:
+            await out.fail(error)
+        except (
+            Exception
+        ):  # a bug; the server says 500 and logs it, unless the stream has begun, which must not just end
+            await out.fail(MeshinferError("this node made a mistake", do="look into its log")) if out.begun else None
+            raise
+
+    def _headers(self) -> dict[str, str]:
+        dropped = self._generation.usage.dropped_messages
+        return {"x-meshinfer-dropped-messages": str(dropped)} if dropped else {}
+
+    async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], answer: trio.CancelScope) -> None:
+        """Run the generation. The last report is `complete` or a MeshinferError."""
+        try:
+            with self._in_flight.hold(self._request_id, self._generation):
+                last = await self._generation.run(report)
+                self._generation.progress.end(last)
+        except QueueFull as full:
+            last = full
+        answer.deadline = trio.current_time() + FAREWELL_SECONDS
+        await report.send(last)
+
+    async def _stream(self, happenings: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
+        silence = self._settings.api_first_token_wait_seconds
+        waiting: Waiting | None = None
+        begun = False
+        deadline = trio.current_time() + silence
+        while True:
+            happening = await _receive_before(happenings, deadline)
+            if happening is None:
+                await out.write(self._dialect.sign_of_life(waiting))
+            elif isinstance(happening, Waiting):
+                news = waiting is None or happening.phase != waiting.phase
+                waiting = happening
+                if not (out.begun and news):
+                    continue
+                # The client learns the reason for a pause when it starts: a repair, or loading after it.
+                await out.write(self._dialect.sign_of_life(waiting))
+            elif isinstance(happening, MeshinferError):
+                if self._streams_context_error and isinstance(happening, ContextExceeded):
+                    await out.write(self._dialect.begin(self._generation.usage))
+                return await out.fail(happening)
+            elif happening == "complete":
+                await out.write(self._dialect.complete(self._generation.usage))
+                return await out.end()
+            else:
+                start = b"" if begun else self._dialect.begin(self._generation.usage)
+                begun = True
+                if isinstance(happening, TextPiece):
+                    waiting = None
+                    assert self._generation.model is not None
+                    await out.write(start + self._dialect.piece(happening, self._generation.model))
+                else:
+                    await out.write(start + self._dialect.ended(happening))
+            if out.begun:  # an event may have written nothing, such as reasoning that the client does not want
+                deadline = out.written_at + self._settings.api_heartbeat_seconds
+
+    async def _whole(self, happenings: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
+        texts: dict[int, list[str]] = {}
+        reasoning: dict[int, list[str]] = {}
+        tool_calls: dict[int, list[ToolCall]] = {}
+        tokens: dict[int, list[Generated]] = {}
+        ends: dict[int, Ended] = {}
+        while True:
+            happening = await happenings.receive()
+            if isinstance(happening, MeshinferError):
+                return await out.fail(happening)
+            if happening == "complete":
+                break
+            if isinstance(happening, TextPiece):
+                texts.setdefault(happening.index, []).append(happening.delta.text)
+                reasoning.setdefault(happening.index, []).append(happening.delta.reasoning)
+                tokens.setdefault(happening.index, []).extend(happening.delta.tokens)
+                tool_calls.setdefault(happening.index, []).extend(happening.delta.tool_calls)
+            elif isinstance(happening, Ended):
+                ends[happening.index] = happening
+        choices: list[Choice] = []
+        for index, end in sorted(ends.items()):
+            text = "".join(texts.get(index, []))
+            delta = TextDelta(
+                text,
+                tuple(tokens.get(index, [])),
+                "".join(reasoning.get(index, [])),
+                tuple(tool_calls.get(index, [])),
+            )
+            choices.append(Choice(text, delta, end.reason, end.stop, end.timing))
+        model = self._generation.model
+        assert model is not None
+        usage = self._generation.usage
+        if self._generation.ask.wants_logprobs:  # a thousand tokens with 20 alternatives each take 50 ms
+            return await out.whole(await trio.to_thread.run_sync(self._dialect.whole, choices, usage, model))
+        return await out.whole(self._dialect.whole(choices, usage, model))
+
+
+async def _receive_before(
+    happenings: trio.MemoryReceiveChannel[GenerationEvent], deadline: float
+) -> GenerationEvent | None:
+    """The next report, or None at `deadline`. A timeout loses no report."""
+    with trio.move_on_at(deadline):
+        return await happenings.receive()
+    return None
+
+
+class _Out:
+    """Sends the parts of the HTTP response."""
+
+    def __init__(self, send: Send, dialect: Dialect, headers: Callable[[], dict[str, str]]) -> None:
+        """`headers` returns those that depend on the generation."""
+        self._send = send
+        self._headers = headers
+        self._dialect = dialect
+        self.begun = False
+        """The status of a stream was sent."""
+        self.written_at = 0.0
+        """When the last part of a stream was sent."""
+
+    async def write(self, data: bytes) -> None:
+        """Send more of a stream, and its status before the first part."""
+        if not data:
+            return
+        if not self.begun:
+            self.begun = True
+            # Proxies must not buffer or transform the stream.
+            headers = {"cache-control": "no-cache, no-transform", "x-accel-buffering": "no"}
+            await self._start(200, self._dialect.content_type, headers)
+        await self._send({"type": "http.response.body", "body": data, "more_body": True})
+        self.written_at = trio.current_time()
+
+    async def end(self) -> None:
+        await self._send({"type": "http.response.body", "body": b"", "more_body": False})
+
+    async def whole(self, body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> None:
+        length = {"content-length": str(len(body))}
+        await self._start(status, "application/json", {**(headers or {}), **length})
+        await self._send({"type": "http.response.body", "body": body, "more_body": False})
+
+    async def fail(self, error: MeshinferError) -> None:
+        """Report an error: with an HTTP status if none was sent, otherwise inside the stream."""
+        drop_tracebacks(error)
+        if self.begun:
+            await self.write(self._dialect.failed(error))
+            await self.end()
+        else:
+            await self.whole(self._dialect.error_body(error), status_of(error), headers_of(error))
+
+    async def _start(self, status: int, content_type: str, headers: dict[str, str]) -> None:
+        fields = {"content-type": content_type, **self._headers(), **headers}
+        pairs = [(name.encode(), value.encode()) for name, value in fields.items()]
+        await self._send({"type": "http.response.start", "status": status, "headers": pairs})

@@ -1,0 +1,1 @@
+"""The MLX engine: loading, stages, KV caches, sampling and CPU kernels."""

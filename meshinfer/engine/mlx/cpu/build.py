@@ -1,0 +1,274 @@
+"""Puts the CPU library for this processor into the user's cache, once: a compiled one from our wheel, or a new one.
+
+There is a library for each level of x86-64 and Arm processors in `LEVELS`. They are chosen by the flags that the kernel
+reports: those of instructions that the processor has and the system allows. The name of the result has a digest of everything
+that it depends on, so a home or cache that moves to an older laptop causes a new build there. A new library is first loaded and
+checked in a process of its own; if that process crashes or computes something else than MLX, the next one is tried.
+
+`scripts/wheel` and `meshinfer share` make wheels with compiled libraries. An installation from source needs g++.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import cache
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+
+import filelock
+import platformdirs
+
+from meshinfer.base.nvidia import cuda_build
+
+HERE = Path(__file__).parent
+UNITS = ("products", "fast", "capture", "blas", "tasks")
+FLAGS = ("-std=c++20", "-O3", "-fPIC", "-pthread")
+"""With -O2 the kernels take twice as long."""
+COMPILE_SECONDS = 600.0
+"""One file takes 5 to 25 s of processor time. A compiler that hangs is ended after this."""
+
+MLX_DIRECTORY = b"/directory-of-libmlx.so".ljust(1024, b"_")
+"""Where a newly linked library looks for MLX. Each machine writes its own directory over it, which may not be longer."""
+
+_V3 = frozenset({"avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
+_V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
+_DOT_PRODUCTS = frozenset({"asimd", "atomics", "asimddp"})
+X86_LEVELS = {
+    "x86-64-v4-vnni": _V4 | {"avx512_vnni"},
+    "x86-64-v4": _V4,
+    "x86-64-v3-vnni": _V3 | {"avx_vnni"},
+    "x86-64-v3": _V3,
+    "x86-64-v2": frozenset({"sse4_2", "ssse3", "popcnt", "cx16"}),
+}
+"""Levels of the x86-64 psABI. VNNI multiplies 16-bit integers and adds them up in one instruction."""
+ARM_LEVELS = {
+    "armv8.2-a-i8mm": _DOT_PRODUCTS | {"i8mm"},
+    "armv8.2-a-dotprod": _DOT_PRODUCTS,
+    "armv8-a": frozenset[str](),  # every 64-bit Arm processor has NEON
+}
+"""A dot product adds up 16 products of bytes in one instruction, i8mm 32."""
+LEVELS = {"x86_64": X86_LEVELS, "aarch64": ARM_LEVELS}
+"""The levels of each processor family, fastest first, with the flags in /proc/cpuinfo that each requires."""
+EXTENSION_OPTIONS = {
+    "x86-64-v4-vnni": ("-march=x86-64-v4", "-mavx512vnni"),
+    "x86-64-v3-vnni": ("-march=x86-64-v3", "-mavxvnni"),
+    "armv8.2-a-i8mm": ("-march=armv8.2-a+dotprod+i8mm",),
+    "armv8.2-a-dotprod": ("-march=armv8.2-a+dotprod",),
+}
+
+
+class CannotBuild(Exception):
+    """The library cannot be built; the text says why and what to do."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """One level of one processor family, and the MLX for which the library is built."""
+
+    level: str
+    mlx: Path
+
+    @property
+    def path(self) -> Path:
+        """Where the built library lies."""
+        return cache_directory() / "kernels" / self._name(str(self.mlx))
+
+    @property
+    def compiled(self) -> Path:
+        """Where our wheel has the library, if it has one."""
+        return HERE / self._name()
+
+    def _name(self, *places: str) -> str:
+        parts = [_sources_digest(), *FLAGS, MLX_DIRECTORY.decode(), self.level, metadata.version("mlx"), *places]
+        return f"{self.level}-{hashlib.sha256('|'.join(parts).encode()).hexdigest()[:16]}.so"
+
+
+@cache
+def _sources_digest() -> str:
+    digest = hashlib.sha256()
+    for source in sorted([*HERE.glob("*.h"), *HERE.glob("*.cpp")]):
+        digest.update(source.name.encode() + source.read_bytes())
+    return digest.hexdigest()
+
+
+def cache_directory() -> Path:
+    """Where built files are kept: MESHINFER_CACHE, or the platform's cache directory."""
+    named = os.environ.get("MESHINFER_CACHE")
+    return Path(named) if named else platformdirs.user_cache_path("meshinfer", appauthor=False)
+
+
+def spare_mlx() -> Path:
+    """The directory of MLX's CPU build where the installed one is for CUDA (`engine.mlx.cuda`)."""
+    return cache_directory() / f"mlx-cpu-{metadata.version('mlx')}-{platform.machine()}" / "mlx"
+
+
+def targets() -> list[Target]:
+    """What this processor can run, fastest first. Empty where there are no kernels for it."""
+    spec = find_spec("mlx")  # a namespace package: finding it runs nothing
+    roots = [Path(root) for root in (spec.submodule_search_locations or ())] if spec else []
+    if cuda_build():
+        roots.insert(0, spare_mlx())
+    mlx = next((root for root in roots if (root / "lib" / "libmlx.so").exists()), None)
+    if mlx is None or not sys.platform.startswith("linux"):
+        return []
+    try:
+        described = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        described = ""
+    return [Target(level, mlx) for level in levels_for(platform.machine(), processor_flags(described))]
+
+
+def compiler_options(level: str) -> tuple[str, ...]:
+    """What g++ needs to compile for a level."""
+    return EXTENSION_OPTIONS.get(level, (f"-march={level}",))
+
+
+def levels_for(family: str, flags: set[str]) -> list[str]:
+    """Levels that a processor of this family with these flags can run, fastest first."""
+    return [level for level, needed in LEVELS.get(family, {}).items() if needed <= flags]
+
+
+def processor_flags(cpuinfo: str) -> set[str]:
+    """The flags that all cores have, from the text of /proc/cpuinfo. Arm calls them features."""
+    lines = (line for line in cpuinfo.splitlines() if line.startswith(("flags", "Features")))
+    cores = [set(line.partition(":")[2].split()) for line in lines]
+    return cores[0].intersection(*cores) if cores else set()
+
+
+def built_library() -> Path | None:
+    """The fastest library that is already built for this processor."""
+    return next((path for target in targets() if (path := target.path).exists()), None)
+
+
+def build_library(tell: Callable[[str], None] = lambda _: None) -> Path:
+    """The library for this processor, built now if there is none.
+
+    Raises:
+        CannotBuild: there is neither a compiled one nor a compiler, no usable cache directory, or no level passes its check.
+    """
+    possible = targets()
+    if not possible:
+        raise CannotBuild(f"there are no kernels for {platform.machine()} processors of this kind")
+    if (built := built_library()) is not None:
+        return built  # without the lock: another version may be building
+    directory = possible[0].path.parent
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        with filelock.FileLock(directory / "lock"):  # agents that start together build once
+            for left_by_killed_build in directory.glob("tmp*/"):
+                shutil.rmtree(left_by_killed_build, ignore_errors=True)
+            return built_library() or _build_first_that_works(possible, tell)
+    except OSError as error:
+        raise CannotBuild(f"the CPU kernels cannot be built in {directory} ({error})") from error
+
+
+def _build_first_that_works(possible: list[Target], tell: Callable[[str], None]) -> Path:
+    compiler = shutil.which("g++")
+    failure = ""
+    for target in possible:
+        if not compiler and not target.compiled.exists():
+            continue
+        with tempfile.TemporaryDirectory(dir=target.path.parent) as scratch:
+            output = Path(scratch, target.path.name)
+            if target.compiled.exists():
+                tell(f"checking CPU kernels for {target.level}, once")
+                shutil.copyfile(target.compiled, output)
+            elif compiler:
+                tell(f"building CPU kernels for {target.level}, once")
+                try:
+                    compile_library(compiler, target, output)
+                except CannotBuild:
+                    if target.level not in EXTENSION_OPTIONS:
+                        raise
+                    continue  # assemblers from before 2021 do not know all of these instructions
+            _set_mlx_directory(output, target.mlx / "lib")
+            failure = _check(output)
+            if not failure:
+                output.replace(target.path)
+                return target.path
+    if failure:
+        raise CannotBuild(f"the CPU kernels do not work on this processor: {failure}")
+    raise CannotBuild("there is no C++ compiler to build the CPU kernels; install g++ and start again")
+
+
+def compile_library(compiler: str, target: Target, output: Path) -> None:
+    """Compile the library for any machine of the target's level; it has `MLX_DIRECTORY` instead of a real one.
+
+    Raises:
+        CannotBuild: the compiler failed.
+    """
+
+    def run(*arguments: str) -> None:
+        try:
+            done = subprocess.run([compiler, *arguments], capture_output=True, timeout=COMPILE_SECONDS, check=False)
+        except subprocess.TimeoutExpired as error:
+            raise CannotBuild(f"{compiler} did not finish within {COMPILE_SECONDS:.0f} s") from error
+        if done.returncode != 0:
+            lines = done.stderr.decode(errors="replace").strip().splitlines() or ["without a message"]
+            # Notes and warnings may come before the error.
+            reason = next((line for line in lines if "error" in line), lines[-1])
+            raise CannotBuild(f"{compiler} failed: {reason[:400]}")
+
+    def compile_unit(unit: str) -> str:
+        to = str(output.with_name(f"{unit}.o"))
+        run(
+            *FLAGS,
+            *compiler_options(target.level),
+            f"-I{target.mlx}/include",
+            "-c",
+            str(HERE / f"{unit}.cpp"),
+            "-o",
+            to,
+        )
+        return to
+
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        objects = list(pool.map(compile_unit, UNITS))
+    search = ("-lmlx", f"-L{target.mlx}/lib", f"-Wl,-rpath,{MLX_DIRECTORY.decode()}")
+    run("-shared", "-pthread", "-o", str(output), *objects, *search)
+
+
+def _set_mlx_directory(library: Path, directory: Path) -> None:
+    name = _padded(directory)
+    if len(name) > len(MLX_DIRECTORY):
+        raise CannotBuild(f"the path of MLX is too long for the CPU kernels: {directory}")
+    library.write_bytes(library.read_bytes().replace(MLX_DIRECTORY, name))
+
+
+def _padded(directory: Path) -> bytes:
+    return os.fsencode(directory).ljust(len(MLX_DIRECTORY), b"\0")
+
+
+def copy_for_wheel(directory: Path) -> None:
+    """Copy the library that this machine has built, so that a wheel can take it to other machines."""
+    for target in targets():
+        if target.path.exists():
+            content = target.path.read_bytes().replace(_padded(target.mlx / "lib"), MLX_DIRECTORY)
+            (directory / target.compiled.name).write_bytes(content)
+
+
+def _check(library: Path) -> str:
+    """Why the library cannot be used here; empty if it can."""
+    command = [sys.executable, "-P", "-m", "meshinfer.engine.mlx.cpu.check", str(library)]
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=120, check=False)
+    except subprocess.TimeoutExpired:
+        return "its check did not finish"
+    if done.returncode == 0:
+        return ""
+    told = done.stderr.decode(errors="replace").strip()
+    return told.splitlines()[-1][:300] if told else f"its check ended with code {done.returncode}"
+
+
+if __name__ == "__main__":
+    copy_for_wheel(Path(sys.argv[1]))

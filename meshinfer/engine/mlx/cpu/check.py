@@ -1,0 +1,72 @@
+"""Loads a library and compares its operations with plain arithmetic: `python -m meshinfer.engine.mlx.cpu.check LIBRARY`.
+
+It runs in a process of its own, so that an illegal instruction ends only the check.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import os
+import sys
+from typing import Any
+
+from meshinfer.models.gguf_header import BLOCK_SIZES
+
+TOLERANCE = 1e-3
+
+
+def main() -> None:
+    """Exit code 0: the library computes what it should."""
+    library = ctypes.CDLL(sys.argv[1], mode=ctypes.RTLD_GLOBAL)
+    library.meshinfer_use_threads(2)
+    wrong = [name for name, error in _errors().items() if not error < TOLERANCE]
+    if wrong:
+        sys.stderr.write(f"wrong results of {', '.join(wrong)}")
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(1 if wrong else 0)  # MLX's threads may abort an orderly exit
+
+
+def _errors() -> dict[str, float]:
+    """The largest difference of each operation from the same in elementary steps."""
+    import mlx.core as mx  # noqa: PLC0415 - the library comes first
+
+    from meshinfer.engine.mlx.gguf.blocks import to_float32  # noqa: PLC0415
+
+    mx.set_default_device(mx.Device(mx.cpu))  # on a GPU, the library hands everything to MLX
+    mx.random.seed(0)
+    worst: dict[str, float] = {}
+
+    def compare(name: str, ours: mx.array, plain: mx.array) -> None:
+        largest: Any = mx.abs(ours - plain).max().item()
+        worst[name] = max(worst.get(name, 0.0), math.inf if math.isnan(largest) else largest)
+
+    for rows in (1, 7, 40):
+        x = mx.random.normal((rows, 192))
+        for bits in (3, 4, 8):
+            packed = mx.quantize(mx.random.normal((75, 192)), group_size=64, bits=bits)
+            weights = mx.dequantize(*packed, group_size=64, bits=bits)
+            plain = (x[:, None] * weights[None]).sum(axis=-1)
+            ours, size = mx.quantized_matmul(x, *packed, group_size=64, bits=bits), mx.abs(plain).max()
+            compare("quantized_matmul", ours / size, plain / size)
+            compare("matmul", x @ mx.contiguous(weights.T), plain)
+    x = mx.random.normal((20, 512))
+    for kind, (weights, size) in BLOCK_SIZES.items():
+        # Without bit 6, no two bytes are an infinite scale.
+        blocks = mx.random.randint(0, 256, (75, 512 // weights * size)).astype(mx.uint8) & 0xBF
+        for inputs in (x, x[:7]):  # as in a prompt, and as in a decode step
+            plain = inputs @ to_float32(kind, blocks).T
+            ours = mx.quantized_matmul(inputs, blocks, scales=blocks, mode=kind)
+            compare(kind, ours / mx.abs(plain).max(), plain / mx.abs(plain).max())
+    q, k, v = (mx.random.normal((1, heads, 37, 64)) for heads in (4, 2, 2))
+    scores = (q[:, :, :, None] * mx.repeat(k, 2, axis=1)[:, :, None]).sum(axis=-1) * 0.125
+    attended = (mx.softmax(scores, axis=-1)[..., None] * mx.repeat(v, 2, axis=1)[:, :, None]).sum(axis=-2)
+    compare("attention", mx.fast.scaled_dot_product_attention(q, k, v, scale=0.125), attended)
+    x = mx.random.normal((5, 96))
+    compare("rms_norm", mx.fast.rms_norm(x, None, 1e-5), x * mx.rsqrt((x * x).mean(axis=-1, keepdims=True) + 1e-5))
+    return worst
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,86 @@
+"""Loads the CPU library before MLX, and says how many threads it may use."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import psutil
+
+from meshinfer.base.usable_cores import usable_cores
+from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library, built_library
+
+_OFF = ("off", "none", "0")
+
+
+@dataclass(frozen=True, slots=True)
+class KernelStatus:
+    """What computes in this process."""
+
+    told: str
+    """For people."""
+    path: Path | None = None
+    """The library; None if MLX computes by itself."""
+    slow_because: str = ""
+    """Why the kernels are missing where they would help, and what to do."""
+
+
+def use_kernels(*, build: bool = False) -> KernelStatus:
+    """Load the library; call it before the first import of `mlx.core`.
+
+    Args:
+        build: compile it if there is none for this processor. Takes half a minute.
+    """
+    if not sys.platform.startswith("linux"):
+        return KernelStatus(f"MLX's own operations: {sys.platform} has fast ones")
+    for name in ("MESHINFER_KERNELS", "MESHINFER_BLAS"):  # the second one is the name of the first release
+        if os.environ.get(name, "").lower() in _OFF:
+            return KernelStatus(f"MLX's own operations: {name} says so")
+    if "mlx.core" in sys.modules:
+        return KernelStatus("MLX's own operations: MLX was loaded before the CPU kernels could be")
+    try:
+        path = build_library() if build else built_library()
+        if path is None:
+            return _slow("the CPU kernels are not built yet; `meshinfer up` builds them")
+        threads = thread_count()
+        ctypes.CDLL(str(path), mode=ctypes.RTLD_GLOBAL).meshinfer_use_threads(threads)
+    except CannotBuild as error:
+        return _slow(str(error))
+    except OSError as error:
+        return _slow(f"the CPU kernels cannot be loaded ({error})")
+    level = path.name.rpartition("-")[0]
+    return KernelStatus(f"CPU kernels for {level}, {threads} thread{'s' if threads > 1 else ''}", path)
+
+
+def resumer(path: Path) -> Callable[[], None]:
+    """Returns a function that lets the loaded library at `path` compute with all its threads again.
+
+    After another program had a core, the library computes with fewer threads for a while (`threads.h`). A measurement in
+    that time would say that this machine has fewer cores.
+    """
+    return partial(ctypes.CDLL(str(path)).meshinfer_use_threads, thread_count())
+
+
+def _slow(reason: str) -> KernelStatus:
+    return KernelStatus(
+        f"MLX's own operations: {reason}",
+        slow_because=f"This node computes about ten times slower than it could: {reason}",
+    )
+
+
+def thread_count() -> int:
+    """MESHINFER_THREADS, or as many as there are physical cores that this process may use.
+
+    OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
+    """
+    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
+        value = os.environ.get(name, "")
+        if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
+            return int(value)
+    usable = usable_cores()
+    return min(psutil.cpu_count(logical=False) or usable, usable)

@@ -1,0 +1,124 @@
+"""A draft model: small enough to guess the next tokens of a larger one before that one could compute them.
+
+It follows one session at a time. Its caches have the tokens that it was given and its own guesses; wrong ones are cut off when
+the right tokens are known.
+
+To guess a sampled token, it samples from its own logits with the same random numbers. So both models mostly choose the same
+token where their probabilities are similar.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.models.cache import KVCache
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.sampling import SampleInput, SubmittedSamples, needs_history, sample_tokens
+from meshinfer.engine.session_caches import shared_length
+
+
+class DraftModel:
+    """All layers of a small model, with the caches of one session.
+
+    Args:
+        seat: the loaded layers.
+        context_tokens: the longest text that it can follow.
+        vocab_size: number of token ids of the model for which it guesses.
+    """
+
+    def __init__(self, seat: LoadedSeat, context_tokens: int, vocab_size: int) -> None:
+        self._stage = seat.stage
+        self._is_on_gpu = uses_gpu_path()
+        self._own_vocab_size = seat.vocab_size
+        self._vocab_size = min(seat.vocab_size, vocab_size)
+        self._context_tokens = self._longest_tokens = context_tokens
+        self._read: list[int] = []
+        """The tokens in its caches."""
+        self._caches = self._stage.make_cache()
+        self.can_guess = all(type(cache) is KVCache for cache in self._caches)
+        """Whether its caches can drop wrong guesses."""
+
+    def set_limit(self, tokens: int) -> None:
+        """Follow no text that is longer: memory is reserved for this many tokens."""
+        self._context_tokens = min(self._longest_tokens, tokens)
+
+    def forget(self) -> None:
+        """Free the caches. Call this before another session is followed."""
+        self._read, self._caches = [], self._stage.make_cache()
+
+    def unread(self, tokens: Sequence[int]) -> int:
+        """How many of `tokens` it has not read. If its caches have others in their place, these are cut off."""
+        shared = shared_length(self._read, list(tokens))
+        if wrong := len(self._read) - shared:
+            del self._read[shared:]
+            for cache in self._caches:
+                cache.trim(wrong)
+        return len(tokens) - shared
+
+    def can_follow(self, tokens: Sequence[int], further: int) -> bool:
+        """Whether it can read all `tokens` and `further` ones."""
+        new = tokens[len(self._read) :]
+        return len(tokens) + further <= self._context_tokens and max(new, default=0) < self._own_vocab_size
+
+    def read(self, tokens: Sequence[int], most: int) -> None:
+        """Read at most that many of the unread `tokens`."""
+        self._run(tokens[len(self._read) : len(self._read) + most], gives_logits=False)
+
+    def guess(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        """Guess what follows `tokens`, of which some must be unread: at most that many tokens, and none from one of `stops` on.
+
+        `sampling` tells how the token after the given ones is sampled.
+
+        Raises:
+            MeshinferError: the model's logits are not numbers, or `sampling` has a bias for tokens that it does not know.
+        """
+        known, new = list(tokens), tokens[len(self._read) :]
+        if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
+            return self._guess_at_once(known, most, first, stops)
+        while len(known) < len(tokens) + most:
+            logits = self._run(new, gives_logits=True)
+            (sample,) = sample_tokens(logits, [sampling(known)], self._vocab_size)
+            if sample.token_id in stops:
+                break
+            new = [sample.token_id]
+            known += new
+        return known[len(tokens) :]
+
+    def _guess_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[int]:
+        """As `guess`, with one wait for the GPU: each step takes the token of the one before from the device."""
+        ids = mx.array(known[len(self._read) :], mx.int32)
+        steps: list[SubmittedSamples] = []
+        try:
+            for index in range(first.index, first.index + most):
+                outputs: Any = self._stage(ids[None], (), self._caches)
+                steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
+                ids = steps[-1].tokens
+            guesses = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
+        except MeshinferError:
+            self.forget()
+            raise
+        self._read = known + guesses[:-1]
+        guesses = list(takewhile(lambda token: token not in stops, guesses))
+        self.unread(known + guesses)
+        return guesses
+
+    def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
+        outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)
+        last = outputs[:, -1, :] if gives_logits else ()  # what is not evaluated is not computed
+        evaluate = mx.async_eval if self._is_on_gpu and gives_logits else mx.eval  # sampling waits for the logits
+        evaluate(last, self._stage.state_arrays(self._caches))
+        self._read += tokens
+        return last

@@ -1,0 +1,1 @@
+"""Converts GGUF files for MLX, and computes with their blocks."""

@@ -1,0 +1,180 @@
+"""Layers whose weights are blocks of a GGUF file, as the file stores them.
+
+The config of such a model names the type of each layer's blocks (`BLOCKS`). The CPU kernels compute with them: their
+`quantized_matmul` takes GGUF's types as further modes. Other engines convert the blocks when they load a layer
+(`convert_blocks`), and GPUs then compute in bfloat16. A layer that is not converted works there, too, but would convert
+its blocks at each step: enough to describe a model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx.nn.layers.distributed import shard_inplace
+from mlx.utils import tree_map_with_path
+from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
+
+from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, scale_bytes, to_float32, to_mlx
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.models.gguf_header import BLOCK_SIZES
+
+BLOCKS = "gguf_blocks"
+"""Setting of `config.json`: the type of blocks of each layer that has some, by the layer's path."""
+UNUSED = "gguf."
+"""Prefix of the tensors that mlx-lm does not use. They only fill the space that they had in the GGUF file."""
+
+
+class BlockLayer(nn.Module):
+    """Replaces a layer without quantisation. Its weights are set when the model's tensors are loaded."""
+
+    def __init__(self, kind: str, replaced: nn.Module) -> None:
+        nn.Module.__init__(self)  # and not those of MLX's layers, which make random weights
+        self.mode, self.bits = kind, packing(kind)["bits"]
+        self.group_size, self.block_bytes = BLOCK_SIZES[kind]
+        *rows, columns = replaced["weight"].shape
+        self.weight = mx.zeros((*rows, columns // self.group_size * self.block_bytes), mx.uint8)
+        if "bias" in replaced:
+            self.bias = replaced["bias"]
+        self.freeze()
+
+    @property
+    def weight_count(self) -> int:
+        """Number of weights, not of bytes."""
+        return self.weight.size // self.block_bytes * self.group_size
+
+    @property
+    def additional_bytes(self) -> int:
+        """How much larger the blocks are after a conversion."""
+        return converted_bytes(self.mode, self.weight_count) - self.weight.nbytes
+
+    @property
+    def scale_bytes(self) -> int:
+        """Size of the float32 scales and biases after a conversion."""
+        return scale_bytes(self.mode, self.weight_count)
+
+    def quantised(self) -> dict[str, Any]:
+        """What MLX's functions for quantised weights need, besides the inputs."""
+        if _have_kernels():
+            return {"w": self.weight, "scales": self.weight, "mode": self.mode}  # these blocks have their scales inside
+        return _arguments(self.mode, self.weight, at_once=self.weight_count)
+
+
+def _arguments(kind: str, blocks: mx.array, at_once: int) -> dict[str, Any]:
+    made: dict[str, Any] = to_mlx(kind, blocks, at_once)
+    return {"w": made.pop("weight"), **made, **packing(kind)}
+
+
+def _have_kernels() -> bool:
+    return prepare_process().keeps_weights
+
+
+class BlockLinear(BlockLayer):
+    """Replaces `nn.Linear`."""
+
+    group: Any = None
+    """In a tensor group, if this rank has a part of the inputs: the group that adds up the results."""
+
+    def __call__(self, x: mx.array) -> mx.array:
+        x = _multiply(mx.quantized_matmul, x, self)
+        if self.group is not None:
+            x = mx.distributed.all_sum(x, group=self.group)
+        return x + self["bias"] if "bias" in self else x
+
+    def shard(self, sharding: str, segments: Any, group: Any) -> BlockLinear:
+        """Keep only this rank's part."""
+        shard_inplace(self, sharding, segments=segments, group=group)
+        self.group = group if sharding == "sharded-to-all" else None
+        return self
+
+
+class BlockEmbedding(BlockLayer, nn.QuantizedEmbedding):
+    """Replaces `nn.Embedding`. Gives float32."""
+
+    def __init__(self, kind: str, replaced: nn.Module) -> None:
+        BlockLayer.__init__(self, kind, replaced)
+
+    def __call__(self, x: mx.array) -> mx.array:
+        rows = self.weight[x]
+        if _have_kernels():
+            return mx.dequantize(rows, scales=rows, mode=self.mode)
+        return to_float32(self.mode, rows)
+
+    def as_linear(self, x: mx.array) -> mx.array:
+        return _multiply(mx.quantized_matmul, x, self)
+
+
+class BlockExperts(BlockLayer, QuantizedSwitchLinear):
+    """Replaces `SwitchLinear`."""
+
+    def __init__(self, kind: str, replaced: nn.Module) -> None:
+        BlockLayer.__init__(self, kind, replaced)
+
+    def __call__(self, x: mx.array, indices: mx.array, sorted_indices: bool = False) -> mx.array:
+        x = _multiply(mx.gather_qmm, x, self, rhs_indices=indices, sorted_indices=sorted_indices)
+        return x + mx.expand_dims(self["bias"][indices], -2) if "bias" in self else x
+
+
+def _multiply(product: Callable[..., mx.array], x: mx.array, layer: BlockLayer, **options: Any) -> mx.array:
+    arguments = layer.quantised()
+    return product(x, arguments.pop("w"), **arguments, **options)
+
+
+_REPLACEMENTS: tuple[tuple[type[nn.Module], type[BlockLayer]], ...] = (
+    (nn.Linear, BlockLinear),
+    (nn.Embedding, BlockEmbedding),
+    (SwitchLinear, BlockExperts),
+)
+
+
+def use_blocks(model: nn.Module, kinds: Mapping[str, str]) -> None:
+    """Replace the layers of a new model that will get blocks. `kinds`: the type of their blocks, by path.
+
+    Raises:
+        ValueError: the model has no such layer, or there is no such type.
+    """
+
+    def replaced(path: str, layer: nn.Module) -> nn.Module:
+        if path not in kinds:
+            return layer
+        missing.discard(path)
+        for plain, ours in _REPLACEMENTS:
+            if isinstance(layer, plain) and kinds[path] in BLOCK_SIZES:
+                return ours(kinds[path], layer)
+        raise ValueError(f"{path} is a {type(layer).__name__} and has blocks of the type {kinds[path][:32]}")
+
+    missing = set(kinds)
+    _replace(model, replaced)
+    if missing:
+        raise ValueError(f"the model has no {min(missing)}")
+
+
+def without_unused(weights: Mapping[str, mx.array]) -> dict[str, mx.array]:
+    return {name: array for name, array in weights.items() if not name.startswith(UNUSED)}
+
+
+def convert_blocks(model: nn.Module) -> None:
+    """Give the model MLX's own quantised layers, lazily, for engines without kernels for blocks."""
+    _replace(model, lambda _, layer: _converted(layer) if isinstance(layer, BlockLayer) else layer)
+
+
+def _converted(layer: BlockLayer) -> nn.Module:
+    options = packing(layer.mode)
+    # The smallest layers that there are, because their random weights are replaced at once.
+    if isinstance(layer, BlockEmbedding):
+        new = nn.QuantizedEmbedding(1, GROUP, **options)
+    elif isinstance(layer, BlockExperts):
+        new = QuantizedSwitchLinear(GROUP, 1, 1, bias=False, **options)
+    else:
+        new = nn.QuantizedLinear(GROUP, 1, bias=False, **options)
+    new.update(to_mlx(layer.mode, layer.weight))
+    if "bias" in layer:
+        new.bias = layer["bias"]
+    return new
+
+
+def _replace(model: nn.Module, replace: Callable[[str, nn.Module], nn.Module]) -> None:
+    leaves: Any = tree_map_with_path(replace, model.leaf_modules(), is_leaf=nn.Module.is_module)
+    model.update_modules(leaves)

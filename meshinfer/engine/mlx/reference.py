@@ -1,0 +1,71 @@
+"""mlx-lm's own results for a whole model, with which the self-test compares those of runners.
+
+The model computes as in a runner: in 16 bits on a GPU; in float32 on a CPU, with the CPU kernels if there are any.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx_lm.generate import generate_step, generation_stream, wired_limit
+from mlx_lm.models.cache import make_prompt_cache
+from mlx_lm.utils import load_model
+
+from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.platform import Platform
+from meshinfer.engine.mlx.sampling import _BLOCK, SampleInput, sample_tokens  # pyright: ignore[reportPrivateUsage]
+from meshinfer.wire.records import Sampling
+
+_MARGINS = (0.0, *(2.0**power for power in range(-8, 6)))
+"""The margins that are tried for a sampled token. Any token wins with the last one."""
+
+
+def answer_reference(directory: Path, question: dict[str, Any], platform: Platform) -> list[list[float]]:
+    """`token_margins` for each of the question's `completions`, or `token_seconds` for each of its `runs`."""
+    model, _ = load_model(directory)
+    if platform.keeps_weights:
+        compute_in_float32(model)
+    elif platform.computes_float32:
+        model.set_dtype(mx.float32)
+    streams: Any = [generation_stream]
+    with wired_limit(model, streams):  # as `mlx_lm.stream_generate` does
+        if "completions" in question:
+            return [token_margins(model, **completion) for completion in question["completions"]]
+        return [token_seconds(model, **run) for run in question["runs"]]
+
+
+def token_seconds(model: nn.Module, prompt: list[int], count: int) -> list[float]:
+    """When mlx-lm yields each of `count` greedy tokens, in seconds since its start."""
+    began = time.perf_counter()
+    seconds = [time.perf_counter() - began for _ in generate_step(mx.array(prompt), model, max_tokens=count)]
+    mx.synchronize(generation_stream)
+    return seconds
+
+
+def token_margins(model: nn.Module, prompt: list[int], tokens: list[int], seed: int | None) -> list[float]:
+    """For each token, by how much mlx-lm's logits would have to change for it to be chosen: 0 if it is their choice.
+
+    The logits follow the given tokens (teacher forcing), so a near tie that fell the other way does not affect later tokens.
+    `seed` is that of sampling at temperature 1; None means greedy decoding.
+    """
+    cache: Any = make_prompt_cache(model)
+    model(mx.array([prompt[:-1]]), cache=cache)  # its logits are never computed
+    logits = model(mx.array([[prompt[-1], *tokens[:-1]]]), cache=cache)[0].astype(mx.float32)
+    if seed is None:
+        margins: Any = (logits.max(axis=-1) - logits[mx.arange(len(tokens)), mx.array(tokens)]).tolist()
+        return margins
+    return [_margin(logits[index], token, SampleInput(Sampling(seed), index)) for index, token in enumerate(tokens)]
+
+
+def _margin(logits: mx.array, token: int, given: SampleInput) -> float:
+    # The sampler chooses a block, then a token in it. Either choice can be a near tie.
+    ids = mx.arange(logits.size)
+    favoured = (ids // _BLOCK == token // _BLOCK).astype(mx.float32) + (ids == token)
+    winning = (
+        each for each in _MARGINS if sample_tokens((logits + each * favoured)[None], [given])[0].token_id == token
+    )
+    return next(winning, _MARGINS[-1])

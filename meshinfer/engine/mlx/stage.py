@@ -1,0 +1,317 @@
+"""One stage: layers `[start, end)` of any mlx-lm model, run by the model's own `__call__`.
+
+No model is reimplemented. The whole model stays, loaded lazily, and some layers get another `__call__`:
+
+    layer:      0 … start−1     start           …    end−1            end … n−1
+    its call:   returns its     uses the output      also stores      returns its
+                input           of the previous      its output       input
+                                stage
+
+MLX evaluates only what the requested outputs depend on. So a stage never reads the embedding, norm, LM head and layers
+that it does not need. Every stage gets the token ids (four bytes each), so models with per-layer embeddings work too.
+
+**Caches.** A model reads masks and offsets from the caches of *fixed* layers (`cache[swa_idx]`), which may belong to
+another stage. So `make_cache` returns a list of full length. In it, the entry of another stage's layer is one of this
+stage's caches of the same kind. If the stage has none of that kind, one *shadow* per kind takes its place, which is
+advanced with dummies of width one. Without this, sliding-window models would silently give wrong results (there is a
+test for it).
+
+A stage is synchronous code for the one thread that uses MLX. Its results are lazy: the caller evaluates them together
+with `state_arrays`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx_lm.models import cache as caches
+from mlx_lm.models.cache import make_prompt_cache
+
+from meshinfer.base.errors import BadInput
+from meshinfer.engine.mlx.structure import (
+    KNOWN_CACHES,
+    ArraySpec,
+    NotSplittable,
+    Structure,
+    arrays_in,
+    dtype_name,
+    is_overridden,
+    layers_of,
+    override_call,
+)
+
+Cache = list[Any]
+"""mlx-lm's caches, one per entry of the model's cache list. Entries of other stages alias this stage's or shadows."""
+
+_SUBMITTED_AFTER = (1, 4, 16)
+"""Numbers of a stage's layers after which a step may be submitted so far. Each part keeps a GPU busy while Python builds the
+next one. Each further submission costs a command buffer."""
+
+
+class Stage:
+    """Layers `[start, end)` of `model`. The stage changes the model, so nothing else may use it until `release`.
+
+    Raises:
+        NotSplittable: the model cannot be split at these layers.
+    """
+
+    def __init__(self, model: nn.Module, start: int, end: int, structure: Structure | None = None) -> None:
+        self.structure = structure or Structure.probe(model)
+        self.structure.check_range(start, end)
+        self.model, self.start, self.end = model, start, end
+        self._own_indices = sorted({i for wiring in self.structure.layers[start:end] for i in wiring.cache_indices})
+        self._step = _Step()
+        self._early_counts: tuple[int, ...] = _SUBMITTED_AFTER
+        """Those for which layers have yet to be prepared."""
+        self._classes: list[tuple[nn.Module, type[nn.Module]]] = []
+        """The layers that got another `__call__`, with their original classes."""
+        layers = layers_of(model)
+        if any(is_overridden(layer) for layer in layers):
+            raise NotSplittable("this model is a stage already", expected="a freshly loaded model")
+        for index, layer in enumerate(layers):
+            if not start <= index < end:
+                self._classes.append((layer, override_call(layer, self._pass_through(index))))
+            elif (index == start and not self.is_first) or (index == end - 1 and not self.is_last):
+                self._classes.append((layer, override_call(layer, self._boundary(index, type(layer).__call__))))
+        self._attributes = _speed_up_lookups(model)
+
+    def release(self) -> None:
+        """Restore the model. The stage cannot be used afterwards."""
+        while self._attributes:
+            module, name = self._attributes.pop()
+            vars(module).pop(name, None)
+        while self._classes:
+            layer, before = self._classes.pop()
+            layer.__class__ = before
+
+    def allow_early_submission(self) -> None:
+        """Prepare for calls with `submits_early`. Other calls are not affected."""
+        layers, counts = layers_of(self.model), self._early_counts
+        self._early_counts = ()
+        for index in (self.start + count - 1 for count in counts if self.start + count < self.end):
+            call = self._submitting(self.structure.layers[index + 1].carried, type(layers[index]).__call__)
+            self._classes.append((layers[index], override_call(layers[index], call)))
+
+    @property
+    def is_first(self) -> bool:
+        return self.start == 0
+
+    @property
+    def is_last(self) -> bool:
+        return self.end == self.structure.layer_count
+
+    def carried_shapes(self, batch: int, length: int) -> tuple[ArraySpec, ...]:
+        """Type and shape of each array that this stage receives for a step of `batch` rows of `length` tokens.
+
+        The previous stage may send another float type, the one in which it computes. Such arrays are converted.
+        """
+        return tuple(array.spec(batch, length) for array in self.structure.carried_arrays[self.start])
+
+    # --- caches -----------------------------------------------------------------------------------
+
+    def make_cache(self) -> Cache:
+        """Create an empty cache for one sequence, with an entry for each entry of the model's cache list."""
+        full: Cache = make_prompt_cache(self.model)
+        stand_ins: dict[Any, Any] = {}
+        for index in self._own_indices:
+            stand_ins.setdefault(_kind(full[index]), full[index])
+        return [
+            entry if index in self._own_indices else stand_ins.setdefault(_kind(entry), entry)
+            for index, entry in enumerate(full)
+        ]
+
+    def own_caches(self, cache: Cache) -> list[Any]:
+        """The caches of this stage's layers, without shadows."""
+        return [cache[index] for index in self._own_indices]
+
+    def state_arrays(self, cache: Cache) -> list[mx.array]:
+        """All arrays of `cache` and its shadows. Evaluate them with each step, or the lazy graph keeps growing."""
+        unique = {id(entry): entry for entry in cache}.values()
+        return [array for entry in unique for array in arrays_in(state_of(entry))]
+
+    # --- one step ---------------------------------------------------------------------------------
+
+    def __call__(
+        self, tokens: mx.array, carried: Sequence[mx.array] | None, cache: Cache, *, submits_early: bool = False
+    ) -> mx.array | tuple[mx.array, ...]:
+        """Run one step over `tokens` [batch, length] (int32), lazily.
+
+        Args:
+            tokens: token ids. The caller has checked that they are in the vocabulary; MLX does not.
+            carried: the outputs of the previous stage; None or empty on the first stage.
+            cache: from `make_cache`, or batched from such caches.
+            submits_early: the device starts on the first layers while the graph of the others is built. This needs
+                `allow_early_submission`.
+
+        Returns:
+            Logits [batch, length, vocabulary] on the last stage, else the carried arrays.
+
+        Raises:
+            BadInput: `carried` does not match `carried_shapes`.
+        """
+        batch, length = tokens.shape
+        self._step = _Step(
+            batch,
+            length,
+            incoming=self._accept(tuple(carried or ()), batch, length),
+            advanced={id(entry) for entry in self.own_caches(cache)},
+        )
+        step = self._step
+        step.submits_early = submits_early
+        try:
+            logits = self.model(tokens, cache=cache)
+        finally:
+            self._step = _Step()
+        return logits if self.is_last else step.outgoing
+
+    def _accept(self, carried: tuple[mx.array, ...], batch: int, length: int) -> tuple[mx.array, ...]:
+        arrays = self.structure.carried_arrays[self.start]
+        expected = self.carried_shapes(batch, length)
+        fits = len(carried) == len(expected) and all(
+            tuple(array.shape) == spec.shape and (array.dtype == own.dtype or _both_float(array.dtype, own.dtype))
+            for array, spec, own in zip(carried, expected, arrays, strict=True)
+        )
+        if not fits:
+            raise BadInput(
+                f"a step of {batch} × {length} tokens came with {[(dtype_name(a.dtype), a.shape) for a in carried]}",
+                expected=f"{[(spec.dtype, spec.shape) for spec in expected]}",
+            )
+        return tuple(array.astype(own.dtype) for array, own in zip(carried, arrays, strict=True))
+
+    def warm_up(self, length: int, cache: Cache) -> None:
+        """Warm up: run one step of `length` dummy tokens and wait for the result."""
+        carried = [mx.zeros(spec.shape, getattr(mx, spec.dtype)) for spec in self.carried_shapes(1, length)]
+        outputs = self(mx.zeros((1, length), mx.int32), carried, cache)
+        mx.eval(outputs, self.state_arrays(cache))
+
+    # --- replaced calls of layers -----------------------------------------------------------------
+
+    def _pass_through(self, index: int) -> Callable[..., Any]:
+        wiring = self.structure.layers[index]
+        slot = wiring.carried_slots[0][0] if wiring.carried_slots else None
+        returns_one = wiring.carried_slots == ((slot, wiring.outputs),)
+
+        def call(_layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            self._advance_shadows(args)
+            self._advance_shadows(kwargs.values())
+            if returns_one and isinstance(slot, int) and slot < len(args):
+                return args[slot]  # most models; there are many such calls in a step of a small stage
+            given: dict[Any, Any] = dict(enumerate(args)) | kwargs
+            return _fill(wiring.outputs, {output: given.get(slot) for slot, output in wiring.carried_slots})
+
+        return call
+
+    def _boundary(self, index: int, original: Callable[..., Any]) -> Callable[..., Any]:
+        wiring = self.structure.layers[index]
+        receives = index == self.start and not self.is_first
+        wanted = () if index != self.end - 1 or self.is_last else self.structure.layers[self.end].carried
+
+        def call(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            if receives:
+                received = dict(zip(wiring.carried, self._step.incoming, strict=True))
+                slots: dict[Any, Any] = {slot: received[output] for slot, output in wiring.carried_slots}
+                args = tuple(slots.get(position, value) for position, value in enumerate(args))
+                kwargs |= {name: value for name, value in slots.items() if name in kwargs}
+            outputs = original(layer, *args, **kwargs)
+            if wanted:
+                arrays = list(arrays_in(outputs))
+                # A separate handle, because some models (gemma3n) write into the last layer's output afterwards.
+                self._step.outgoing = tuple(mx.stop_gradient(arrays[output]) for output in wanted)
+            return outputs
+
+        return call
+
+    def _submitting(self, wanted: Sequence[int], original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            outputs = original(layer, *args, **kwargs)
+            if wanted and self._step.submits_early:
+                arrays = list(arrays_in(outputs))
+                mx.async_eval([arrays[output] for output in wanted])
+            return outputs
+
+        return call
+
+    def _advance_shadows(self, arguments: Iterable[Any]) -> None:
+        step = self._step
+        for entry in arguments:
+            if id(entry) not in step.advanced and isinstance(entry, KNOWN_CACHES):
+                step.advanced.add(id(entry))
+                _advance(entry, step.batch, step.length)
+
+
+class _Step:
+    """The state of one call of a stage."""
+
+    def __init__(
+        self,
+        batch: int = 0,
+        length: int = 0,
+        incoming: tuple[mx.array, ...] = (),
+        advanced: Iterable[int] = (),
+    ) -> None:
+        self.batch, self.length = batch, length
+        self.incoming = incoming
+        self.submits_early = False
+        self.outgoing: tuple[mx.array, ...] = ()
+        self.advanced = set(advanced)
+        """Ids of the caches that the stage's layers advance themselves, and of the shadows that were advanced in this step.
+        Layers may share a shadow, and it advances only once."""
+
+
+def _speed_up_lookups(model: nn.Module) -> list[tuple[nn.Module, str]]:
+    """Make each module's submodules normal attributes, too. Returns what was added.
+
+    MLX keeps them in the module's dictionary, where Python looks only after it has raised an AttributeError. That takes a
+    fifth of the time in which a decode step's graph is built.
+    """
+    added: list[tuple[nn.Module, str]] = []
+    for module in model.modules():
+        for name, value in module.items():
+            if isinstance(value, nn.Module) and not hasattr(type(module), name):
+                vars(module)[name] = value
+                added.append((module, name))
+    return added
+
+
+def _kind(entry: Any) -> Any:
+    """Key for a kind of cache. Caches of one kind give the same masks and offsets after the same tokens."""
+    if isinstance(entry, caches.CacheList):
+        return tuple(_kind(part) for part in entry.caches)
+    sizes = tuple(getattr(entry, name, None) for name in ("max_size", "keep", "chunk_size", "group_size", "bits"))
+    return (type(entry), sizes, len(entry.cache) if isinstance(entry, caches.ArraysCache) else None)
+
+
+def _both_float(one: mx.Dtype, other: mx.Dtype) -> bool:
+    return mx.issubdtype(one, mx.floating) and mx.issubdtype(other, mx.floating)
+
+
+def state_of(entry: Any) -> Any:
+    """The arrays of a cache. Empty parts of a `CacheList` may have no `state`."""
+    if isinstance(entry, caches.CacheList):
+        return [state_of(part) for part in entry.caches]
+    return entry.state
+
+
+def _advance(entry: Any, batch: int, length: int) -> None:
+    """Advance a shadow by `length` tokens. Its content has width one and is never read."""
+    if isinstance(entry, caches.CacheList):
+        for part in entry.caches:
+            _advance(part, batch, length)
+    elif isinstance(entry, caches.ArraysCache):
+        for index, array in enumerate(entry.cache):
+            if array is None:
+                entry[index] = mx.zeros((batch, 1))  # batching removes and adds rows
+        entry.advance(length)
+    else:
+        width = getattr(entry, "group_size", 1)
+        dummy = mx.zeros((batch, 1, length, width))
+        entry.update_and_fetch(dummy, dummy)
+
+
+def _fill(outline: Any, arrays: dict[int, Any]) -> Any:
+    if isinstance(outline, tuple):
+        return tuple(_fill(part, arrays) for part in outline)  # pyright: ignore[reportUnknownVariableType]
+    return arrays.get(outline) if isinstance(outline, int) else None

@@ -1,0 +1,1 @@
+"""Measures the latency and bandwidth of links, and chooses a path for each."""

@@ -1,0 +1,127 @@
+"""Measures links that a planner needs and no node measures yet, by connecting their two nodes.
+
+In a large mesh not every pair is measured. Each node publishes a network coordinate (`mesh.links.coordinates`), from which
+the link of any pair can be estimated (`Topology.link_or_estimate`); a planner then requests measurements of the few
+links that its candidates use. So the cost per node does not grow with the mesh.
+
+Only the two nodes of a link can measure it, so for a link between other nodes its source is asked. Each node
+remembers the last targets requested of it: when an announcement cannot contain all links, those come first.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.mesh.neighbours import FULL_MESH_NODES
+from meshinfer.topology.graph import Topology
+from meshinfer.transport.base import Transport
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import LINKS_WANTED, Done, LinksWanted
+
+log = logging.getLogger(__name__)
+
+CALL_SECONDS = 3.0
+MAX_WANTED = 16
+"""Far nodes to which this node connects on a planner's request, on top of the dozen connections it has in a large
+mesh."""
+WANTED_APART_SECONDS = 30.0
+CONNECT_SECONDS = 1.0
+"""If the source cannot be asked because it is not connected: the time to connect to it before the second attempt."""
+
+
+class FarLinks:
+    """Requests measurements of far links, at this node and at others."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        *,
+        topology: Callable[[], Topology],
+        dial: Callable[[NodeId], None],
+        on_more_to_tell: Callable[[], None],
+    ) -> None:
+        """
+        Args:
+            transport: for calls between agents.
+            topology: all live nodes.
+            dial: starts connecting to a node.
+            on_more_to_tell: a neighbour was requested, so the link to it now has priority in announcements.
+        """
+        self._transport, self._topology, self._dial = transport, topology, dial
+        self._own = transport.node_id
+        self._on_more_to_tell = on_more_to_tell
+        self._wanted: OrderedDict[NodeId, None] = OrderedDict()
+        """Requested targets, at most `MAX_WANTED`; the least recently requested first."""
+        self._asked_at: dict[NodeId, float] = {}
+        """When each source was last asked to measure."""
+        self._nursery: trio.Nursery | None = None
+        transport.serve(LINKS_WANTED, self._on_wanted)
+
+    async def run(self) -> None:
+        """Run the requests to other nodes until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None  # it is closing and accepts no more tasks
+
+    def want(self, pairs: Iterable[tuple[NodeId, NodeId]]) -> None:
+        """Have these links of a planner's candidates measured soon, by this node or by their sources."""
+        known, now = self._topology().link_between, trio.current_time()
+        by_source: dict[NodeId, set[NodeId]] = {}
+        for one, other in pairs:
+            for source, target in ((one, other), (other, one)):  # each end publishes its own direction
+                if source != target and (source, target) not in known:
+                    by_source.setdefault(source, set()).add(target)
+        for source, targets in sorted(by_source.items()):
+            if source == self._own:
+                self._connect_to(targets)
+            elif self._nursery is not None and now - self._asked_at.get(source, float("-inf")) >= WANTED_APART_SECONDS:
+                self._asked_at = {node: at for node, at in self._asked_at.items() if now - at < WANTED_APART_SECONDS}
+                self._asked_at[source] = now
+                self._nursery.start_soon(self._ask_to_measure, source, tuple(sorted(targets)[:MAX_WANTED]))
+
+    def asked_for(self) -> Collection[NodeId]:
+        """The targets that planners most recently requested of this node, at most `MAX_WANTED`."""
+        return self._wanted.keys()
+
+    def _connect_to(self, targets: Iterable[NodeId]) -> None:
+        """Connect to `targets`. That makes them neighbours: the end with the lower id probes, and both publish the
+        link.
+        """
+        connected = self._transport.peers()
+        for target in sorted(targets):
+            is_new = target not in self._wanted
+            self._wanted[target] = None
+            self._wanted.move_to_end(target)
+            has_capacity = len(connected) < FULL_MESH_NODES + MAX_WANTED
+            if is_new and target in connected:
+                self._on_more_to_tell()
+            elif is_new and has_capacity and target in self._topology().by_id:
+                self._dial(target)
+        while len(self._wanted) > MAX_WANTED:
+            self._wanted.popitem(last=False)
+
+    async def _ask_to_measure(self, source: NodeId, targets: tuple[NodeId, ...]) -> None:
+        for attempt in range(2):
+            try:
+                await self._transport.call(source, LINKS_WANTED, encode(LinksWanted(targets)), CALL_SECONDS)
+            except MeshinferError as error:
+                log.debug("cannot ask %s to measure: %s", source, error)
+                if attempt == 0 and source not in self._transport.peers():
+                    self._connect_to((source,))
+                    await trio.sleep(CONNECT_SECONDS)
+            else:
+                return
+
+    async def _on_wanted(self, _caller: NodeId, payload: bytes) -> bytes:
+        targets = decode(LinksWanted, payload).targets
+        self._connect_to(target for target in targets if target != self._own)
+        return encode(Done())

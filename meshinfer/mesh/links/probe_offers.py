@@ -1,0 +1,90 @@
+"""Answers the link probes of other nodes.
+
+Round-trip probes are always allowed. Bandwidth bursts count against this node's budget, and are allowed only while
+they would disturb nothing here. A node that wants to probe asks first, and is offered a channel and an allowance in
+bytes. The allowance stays reserved until the offer expires; the bytes used are known once the channel has closed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+
+import trio
+
+from meshinfer.base.ids import NodeId
+from meshinfer.mesh.links.probe_budget import ProbeBudget
+from meshinfer.mesh.links.probe_channels import ProbeChannels
+from meshinfer.mesh.links.probe_plan import is_idle
+from meshinfer.mesh.own_card import OwnCard
+from meshinfer.transport.addresses import port_of
+from meshinfer.transport.base import Transport
+from meshinfer.transport.probe_channel import BULK_BYTES, LAPSE_SECONDS, PROBE_SECONDS
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import LINK_PROBE, LinkProbe, LinkProbeOffer
+
+log = logging.getLogger(__name__)
+
+RESERVED_SECONDS = LAPSE_SECONDS + PROBE_SECONDS
+"""How long an offered allowance can still be used."""
+LENT_APART_SECONDS = 1.0
+"""Minimum interval between two allowances: by then the first peer has started, which `is_serving` shows."""
+MAX_HOSTS = 32
+
+
+class ProbeOffers:
+    """Answers probe requests."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        channels: ProbeChannels,
+        own_card: OwnCard,
+        budget: ProbeBudget,
+        *,
+        bursting: Callable[[], bool],
+    ) -> None:
+        """
+        Args:
+            transport: carries the requests.
+            channels: creates the offers.
+            own_card: read to see whether runners are active here.
+            budget: shared with this node's own probes.
+            bursting: whether one of those is sending bursts now.
+        """
+        self._transport, self._channels, self._own_card = transport, channels, own_card
+        self._budget, self._bursting = budget, bursting
+        self._allowances: list[tuple[float, int]] = []
+        """Allowances that can still be used: (expiry, bytes)."""
+        transport.serve(LINK_PROBE, self._on_probe)
+
+    def settle(self, now: float) -> None:
+        """Update the budget: count what other nodes have used, and release expired allowances."""
+        self._budget.settle(0, self._channels.take_served_bytes(), now)
+        for _, allowed_bytes in (entry for entry in self._allowances if entry[0] <= now):
+            self._budget.settle(allowed_bytes, 0, now)
+        self._allowances = [entry for entry in self._allowances if entry[0] > now]
+
+    async def _on_probe(self, caller: NodeId, payload: bytes) -> bytes:
+        request, now = decode(LinkProbe, payload), trio.current_time()
+        bulk_bytes = 0
+        if request.bulk_bytes and self._may_allow_bursts(now):
+            bulk_bytes = self._budget.reserve(min(request.bulk_bytes, BULK_BYTES), now)
+            self._allowances.append((now + RESERVED_SECONDS, bulk_bytes))
+        addresses = self._transport.addresses()
+        hosts = tuple(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses))
+        offer = self._channels.offer(request.certificate_der, hosts[:MAX_HOSTS], bulk_bytes)
+        offer = replace(offer, shared_port=port_of(addresses))
+        log.debug("%s probes this node, with up to %d bytes of bursts", caller, bulk_bytes)
+        return encode(LinkProbeOffer(offer, bulk_bytes))
+
+    def _may_allow_bursts(self, now: float) -> bool:
+        """True if a burst would neither disturb anything on this node nor be distorted by it."""
+        allowed_recently = any(until - now > RESERVED_SECONDS - LENT_APART_SECONDS for until, _ in self._allowances)
+        return (
+            not self._bursting()
+            and not self._channels.is_serving
+            and not allowed_recently
+            and is_idle(self._own_card.card)
+        )

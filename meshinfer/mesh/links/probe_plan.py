@@ -1,0 +1,114 @@
+"""Decides which path of a link to probe next. Pure: the driver passes in its measurements and gets the next probe.
+
+Round-trip probes are cheap (45 KiB) and come first: every path is measured within seconds of its appearance, so that
+a planner has figures. Bandwidth bursts cost megabytes and disturb the link that they measure. So they run only
+
+- while no runner is active at either end,
+- if neither a burst nor a real frame has measured the bandwidth for ten minutes (real frames are the better
+  measurement, since their transfer time is what a plan predicts), or earlier if the last sample disagrees with the
+  others,
+- within the byte budgets of both ends.
+
+The node with the lower id probes both directions and decides. If its probes fail on every path, for example because a
+firewall only lets the other node dial, the other node takes over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from meshinfer.mesh.addresses import nearness
+from meshinfer.mesh.links.path_estimate import Path
+from meshinfer.topology.card import NodeCard
+from meshinfer.transport.addresses import format_address
+
+ROUND_TRIPS_SECONDS = 120.0
+"""Interval of round-trip probes on the path in use. Halving it doubles their cost of 1.4 MB an hour per link."""
+EARLY_ROUND_TRIPS_SECONDS = {1: 5.0, 2: 5.0, 3: 10.0}
+"""Intervals after the first samples. Those are taken while agents start and measure the speed of their engines: 4 ms instead
+of 0.2 were measured, which would rule out a tensor group for a minute."""
+OTHERS_SECONDS = 300.0
+"""Interval on other working paths: how late a better path is noticed if no card announced a change."""
+LOST_SECONDS = 30.0
+"""Interval on paths that do not work, such as an unplugged cable. A failing probe blocks a thread for up to 2 s."""
+BURSTS_SECONDS = 600.0
+"""Interval of bursts on the path in use, unless real frames measured its bandwidth meanwhile."""
+EARLY_BURSTS_SECONDS = {1: 20.0, 2: 60.0}
+"""Intervals after the first and second burst. Those run while an agent, or several at once, start and every
+machine is busy: 10 Mbit/s were measured on links of 40. Without these, such a figure would stand for ten minutes."""
+OTHERS_BURSTS_SECONDS = 3600.0
+DOUBT_SECONDS = 10.0
+"""Delay of the next sample after one that disagrees with the others; doubled each time the doubt remains."""
+MAX_PATHS = 4
+"""Paths per link. A laptop has Ethernet, Wi-Fi, and perhaps a Thunderbolt bridge or a virtual network."""
+
+Kind = Literal["round trips", "bursts"]
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """One probe to run."""
+
+    host: str
+    kind: Kind
+
+
+def candidate_hosts(addresses: Iterable[str], connected_host: str | None, own_addresses: Iterable[str]) -> list[str]:
+    """Hosts at which the peer may be reachable, the most likely first. IPv4 only: other links are
+    known by the agents' pings, and used at the host of their connection.
+
+    The host of the current connection is included even if the card does not list it: it is known to work.
+    """
+    own = tuple(own_addresses)
+    hosts = dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses)
+    known = [connected_host] if connected_host else []
+    near = sorted(hosts, key=lambda host: nearness(format_address(host, 1), own))
+    reachable = (host for host in near if nearness(format_address(host, 1), own)[0] < 2)
+    return [host for host in dict.fromkeys([*known, *reachable]) if ":" not in host][:MAX_PATHS]
+
+
+def is_idle(card: NodeCard) -> bool:
+    """True if no runner of the node is active, so that a burst neither disturbs one nor is distorted by it."""
+    return all(seat.sessions == 0 and seat.state != "linking" and not seat.loads for seat in card.seats)
+
+
+def next_job(paths: Mapping[str, Path], chosen: str | None, now: float, *, may_burst: bool) -> Job | None:
+    """The most urgent probe of one link that is due at `now`.
+
+    Args:
+        paths: the candidate paths by the peer's host, the most likely first.
+        chosen: the path in use; None before the first choice.
+        now: on the clock of the paths' times.
+        may_burst: both ends are idle and the budget is not used up.
+    """
+    for host, path in paths.items():
+        if path.tried_at is None:
+            return Job(host, "round trips")
+    for host, path in paths.items():
+        assert path.tried_at is not None
+        if not path.works:
+            # Retry soon after one failure, and rarely after several.
+            wait = LOST_SECONDS if path.failures > 1 else 1.0
+        else:
+            wait = OTHERS_SECONDS
+            if host == chosen:
+                wait = EARLY_ROUND_TRIPS_SECONDS.get(path.rtt.samples, ROUND_TRIPS_SECONDS)
+            if path.rtt.in_doubt:
+                wait = min(wait, DOUBT_SECONDS * 2 ** (path.rtt_doubts - 1))
+        if now - path.tried_at >= wait:
+            return Job(host, "round trips")
+    if not may_burst:
+        return None
+    in_order = sorted(paths.items(), key=lambda item: (item[1].bulk_at is not None, item[0] != chosen))
+    for host, path in in_order:
+        wait = BURSTS_SECONDS if host == chosen else OTHERS_BURSTS_SECONDS
+        if host == chosen:
+            samples = max(path.bandwidth_out.samples, path.bandwidth_in.samples)
+            wait = EARLY_BURSTS_SECONDS.get(samples, wait)
+        if path.in_doubt:
+            wait = min(wait, DOUBT_SECONDS * 2**path.doubts)
+        if path.works and (path.bulk_at is None or now - path.bulk_at >= wait):
+            return Job(host, "bursts")
+    return None

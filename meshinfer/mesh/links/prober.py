@@ -1,0 +1,357 @@
+"""Starts the probes of this node's links and keeps their results. `transport.probe_channel` measures.
+
+The results are latency and bandwidth to each neighbour, in both directions, as runners see them:
+
+    real frames ──► runner ──► its agent ─────┐
+    probe channel ──► deciding end ───────────┼──► paths, estimates ──► links of this node's announcement
+    reports of the peer ──────────────────────┘          └──► best_host: the address that runners dial
+
+Each link is published by its source. The rate at which bytes *arrive* is known only to the target, which therefore
+reports it to the source. The end with the lower id chooses the pair of addresses, since it has measured all of them;
+its reports name the pair, so both ends and their runners use the same one.
+
+`link_plan` decides what to probe when, and `path_estimate` and `link_state` evaluate the samples. `probe_offers`
+answers the probes of other nodes. `far_links` handles links to nodes that are not neighbours.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, replace
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import next_tick
+from meshinfer.base.units import KIB, format_bytes, format_seconds
+from meshinfer.mesh.links.own_coordinate import OwnCoordinate
+from meshinfer.mesh.links.probe_budget import ProbeBudget
+from meshinfer.mesh.links.probe_channels import ProbeChannels
+from meshinfer.mesh.links.probe_offers import ProbeOffers
+from meshinfer.mesh.links.probe_plan import Job, candidate_hosts, is_idle, next_job
+from meshinfer.mesh.links.state import LinkChange, LinkInputs, LinkState
+from meshinfer.mesh.own_card import OwnCard
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
+from meshinfer.transport.base import Transport
+from meshinfer.transport.probe_channel import BULK_BYTES, LinkMeasurement
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import LINK_PROBE, LINK_REPORT, Done, LinkProbe, LinkProbeOffer, LinkReport
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 1.0
+"""Interval of the check for due probes. A new neighbour is first measured within this time plus the probe's own."""
+JOBS_AT_ONCE = 4
+"""Parallel round-trip probes, each of another link. A burst runs alone."""
+CALL_SECONDS = 3.0
+LEAST_BULK_BYTES = 256 * KIB
+"""For both directions together. With less, a burst would be too short even on a slow link."""
+REFUSED_SECONDS = 5.0
+"""Pause after a peer declined because of another probe or active runners."""
+REFRESH_SHARE = 0.25
+"""Share of the budget that is reserved for links without any measurement."""
+FALLBACK_SECONDS = 15.0
+"""If the deciding end has not reported by then, the other end starts probing."""
+ARRIVALS_APART_SECONDS = 5.0
+"""Minimum interval between two reports to one node about real frames."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkProberStatistics:
+    links: int
+    measured: int
+    """Those with a measured round trip over a channel."""
+    probes: int
+    probes_failed: int
+    spent_bytes: int
+    """In the last hour: both directions, this node's probes and those of others."""
+    reports_received: int
+
+
+class LinkProber:
+    """Has the links to this node's neighbours measured, and keeps the estimates."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        channels: ProbeChannels,
+        own_card: OwnCard,
+        *,
+        topology: Callable[[], Topology],
+        members: Callable[[], Collection[NodeId]],
+        ping_seconds: Callable[[NodeId], float],
+        on_change: Callable[[], None],
+        on_drift: Callable[[], None],
+        bytes_per_hour: int,
+        rng: random.Random,
+    ) -> None:
+        """
+        Args:
+            transport: for calls between agents.
+            channels: for the probes themselves.
+            own_card: read to see whether runners are active here; this node's coordinate is written to it.
+            topology: all live nodes.
+            members: neighbours that this node considers alive.
+            ping_seconds: smoothed ping round trip to a neighbour; 0 if unknown.
+            on_change: a link has a measurement that was unknown before.
+            on_drift: an announced measurement has changed.
+            bytes_per_hour: `Settings.probe_bytes_per_hour`.
+            rng: jitter for retries.
+        """
+        self._transport, self._channels, self._own_card = transport, channels, own_card
+        self._own = transport.node_id
+        self._topology, self._members, self._ping_seconds = topology, members, ping_seconds
+        self._on_change, self._on_drift, self._rng = on_change, on_drift, rng
+        self._states: dict[NodeId, LinkState] = {}
+        """The members that are connected or were until just now."""
+        self._bytes_per_hour = bytes_per_hour
+        self._budget = ProbeBudget(bytes_per_hour)
+        self._offers = ProbeOffers(transport, channels, own_card, self._budget, bursting=lambda: self._bursting)
+        self._jobs = 0
+        self._bursting = False
+        self._probe_ended = trio.Event()
+        """Set when a probe ends: its result is announced and the next probe started at once."""
+        self._coordinate = OwnCoordinate(own_card, rng)
+        self._nursery: trio.Nursery | None = None
+        self._probes = self._failed = self._reports = 0
+        transport.serve(LINK_REPORT, self._on_report)
+
+    async def run(self) -> None:
+        """Probe until cancelled."""
+        with self._channels.listening():
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                try:
+                    while True:
+                        self._update(nursery, trio.current_time())
+                        with trio.move_on_at(next_tick(LOOK_SECONDS)):
+                            await self._probe_ended.wait()
+                        self._probe_ended = trio.Event()
+                finally:
+                    self._nursery = None
+
+    # --- queries --------------------------------------------------------------------------------
+
+    def with_figures(self, links: Iterable[Link]) -> tuple[Link, ...]:
+        """`links` with the channel measurements added."""
+        return tuple(state.with_figures(link) if (state := self._states.get(link.target)) else link for link in links)
+
+    def best_host(self, peer: NodeId) -> str | None:
+        """The verified address at which runners should dial `peer`; None until both ends agree on one."""
+        state = self._states.get(peer)
+        return state.host if state else None
+
+    def arrived(self, peer: NodeId, byte_count: int, seconds: float) -> None:
+        """A runner here received a large frame from `peer`; its second half, `byte_count` bytes, took `seconds`."""
+        state, now = self._states.get(peer), trio.current_time()
+        if state is None or seconds <= 0 or self._nursery is None:
+            return
+        rate = byte_count / seconds
+        state.current.add_bandwidth(0.0, rate, now)
+        if now - state.arrival_reported_at >= ARRIVALS_APART_SECONDS:
+            state.arrival_reported_at = now
+            self._nursery.start_soon(self._report, peer, LinkReport(bandwidth_bytes_per_second=rate))
+
+    def statistics(self) -> LinkProberStatistics:
+        measured = sum(state.current.rtt.value > 0 for state in self._states.values())
+        spent = self._budget.spent(trio.current_time())
+        return LinkProberStatistics(len(self._states), measured, self._probes, self._failed, spent, self._reports)
+
+    # --- scheduling -----------------------------------------------------------------------------
+
+    def _update(self, nursery: trio.Nursery, now: float) -> None:
+        """Update the state for the current members and start the probes that are due."""
+        self._offers.settle(now)
+        members = set(self._members())
+        gone = self._states.keys() - members
+        for peer in gone:
+            del self._states[peer]
+        self._coordinate.forget(gone)
+        topology = self._topology()
+        connected = self._transport.peers()
+        own_addresses = self._own_card.card.addresses  # much cheaper than querying the system
+        for peer in sorted(members & connected):
+            state = self._states.setdefault(peer, LinkState(now))
+            if self._decides(peer, state, now):
+                card = topology.by_id.get(peer)
+                addresses = card.addresses if card else ()
+                state.set_inputs(LinkInputs(addresses, self._transport.peer_host(peer), own_addresses))
+        # Links that were never measured come first, in case the budget does not suffice for all. Every path gets a
+        # round-trip probe before any burst runs; nodes that do not even answer calls are not waited for.
+        probeable = [state for peer, state in self._states.items() if peer in connected and now >= state.not_before]
+        all_tried = all(path.tried_at is not None for state in probeable for path in state.paths.values())
+        in_order = sorted(self._states, key=lambda peer: (self._states[peer].current.bulk_at or 0.0, peer))
+        for peer in in_order:
+            state = self._states[peer]
+            if peer in connected and not state.busy and now >= state.not_before:
+                self._start(nursery, peer, state, topology.by_id.get(peer), now, all_tried=all_tried)
+        self._update_announced(now)
+        rtts = ((peer, state.current.rtt.value or self._ping_seconds(peer)) for peer, state in self._states.items())
+        self._coordinate.update(topology, rtts, now)
+
+    def _decides(self, peer: NodeId, state: LinkState, now: float) -> bool:
+        return self._own < peer or (state.reported_at is None and now - state.since >= FALLBACK_SECONDS)
+
+    def _start(
+        self,
+        nursery: trio.Nursery,
+        peer: NodeId,
+        state: LinkState,
+        card: NodeCard | None,
+        now: float,
+        *,
+        all_tried: bool,
+    ) -> None:
+        if self._bursting or self._jobs >= JOBS_AT_ONCE or not self._decides(peer, state, now):
+            return
+        left = self._budget.available(now)
+        is_first = state.current.bulk_at is None
+        may_burst = (
+            self._jobs == 0
+            and all_tried
+            and not self._channels.is_serving
+            and left >= LEAST_BULK_BYTES + (0 if is_first else int(REFRESH_SHARE * self._bytes_per_hour))
+            and is_idle(self._own_card.card)
+            and (card is None or is_idle(card))
+        )
+        job = next_job(state.paths, state.chosen, now, may_burst=may_burst)
+        if job is not None:
+            state.busy, self._bursting = True, job.kind == "bursts"
+            self._jobs += 1
+            nursery.start_soon(self._probe, peer, state, job, name=f"link probe {peer}")
+
+    def _update_announced(self, now: float) -> None:
+        """Update the announced figures from the estimates, and log links that become degraded or recover."""
+        news: set[LinkChange] = set()
+        for peer, state in self._states.items():
+            was_degraded = state.announced.degraded
+            news.add(state.update_announced(now))
+            if state.announced.degraded != was_degraded:
+                log.log(
+                    logging.INFO if was_degraded else logging.WARNING,
+                    "the link to %s %s: %s/s, round trip %s",
+                    self._topology().called(peer),
+                    "has recovered" if was_degraded else "has become worse than half its best",
+                    format_bytes(state.current.bandwidth_out.value),
+                    format_seconds(state.current.rtt.value),
+                )
+        if "first" in news:
+            self._on_change()
+        elif "drift" in news:
+            self._on_drift()
+
+    # --- probing --------------------------------------------------------------------------------
+
+    async def _probe(self, peer: NodeId, state: LinkState, job: Job) -> None:
+        bursts = job.kind == "bursts"
+        reserved = self._budget.reserve(BULK_BYTES, trio.current_time()) if bursts else 0
+        used = 0
+        self._probes += 1
+        try:
+            measured = await self._measure(peer, state, job, reserved)
+            if measured is not None:
+                used = measured.spent_bytes
+                await self._record(peer, state, job, measured)
+        finally:
+            self._budget.settle(reserved, used, trio.current_time())
+            state.busy = False
+            self._jobs -= 1
+            if bursts:
+                self._bursting = False
+            self._probe_ended.set()
+
+    async def _measure(self, peer: NodeId, state: LinkState, job: Job, bulk_bytes: int) -> LinkMeasurement | None:
+        """Run one probe of one path; None if it did not take place or failed."""
+        request = encode(LinkProbe(self._channels.certificate_der, bulk_bytes))
+        try:
+            granted = decode(LinkProbeOffer, await self._transport.call(peer, LINK_PROBE, request, CALL_SECONDS))
+        except MeshinferError as error:  # says nothing about the path
+            log.debug("%s cannot be probed now: %s", peer, error)
+            state.not_before = trio.current_time() + REFUSED_SECONDS * self._rng.uniform(0.5, 1.5)
+            return None
+        allowed = min(bulk_bytes, granted.bulk_bytes)
+        if job.kind == "bursts" and allowed < LEAST_BULK_BYTES:
+            state.not_before = trio.current_time() + REFUSED_SECONDS * self._rng.uniform(0.5, 1.5)
+            return None
+        offer = replace(granted.offer, hosts=(job.host,))
+        try:
+            return await self._channels.measure(peer, offer, allowed)
+        except MeshinferError as error:
+            log.debug("cannot probe %s at %s: %s", peer, job.host, error)
+            self._failed += 1
+            path = state.paths.get(job.host)
+            if path is not None:
+                path.failed(trio.current_time())
+                await self._choose_path(peer, state)
+            return None
+
+    async def _record(self, peer: NodeId, state: LinkState, job: Job, measured: LinkMeasurement) -> None:
+        now = trio.current_time()
+        path = state.paths.get(job.host)
+        if path is None:  # the peer no longer announces this host
+            return
+        path.answered(measured.rtt_seconds, measured.message_seconds, now)
+        if measured.out_bytes_per_second or measured.in_bytes_per_second:
+            path.add_bandwidth(measured.out_bytes_per_second, measured.in_bytes_per_second, now)
+        if not await self._choose_path(peer, state) and job.host == state.chosen:
+            report = LinkReport(
+                bandwidth_bytes_per_second=measured.in_bytes_per_second,
+                rtt_seconds=measured.rtt_seconds,
+                message_seconds=measured.message_seconds,
+            )
+            await self._report(peer, self._with_hosts(report, job.host))
+
+    async def _choose_path(self, peer: NodeId, state: LinkState) -> bool:
+        """Switch to the best path and report it to the peer. Returns whether the path changed."""
+        before = state.chosen
+        if not state.choose():
+            return False
+        log.info(
+            "the link to %s now uses %s (was %s)",
+            self._topology().called(peer),
+            state.chosen or "the address of the agents' connection",
+            before or "none",
+        )
+        if state.chosen is not None:
+            path = state.paths[state.chosen]
+            report = LinkReport(path.bandwidth_in.value, path.rtt.value, path.message.value)
+            await self._report(peer, self._with_hosts(report, state.chosen))
+        return True
+
+    def _with_hosts(self, report: LinkReport, host: str) -> LinkReport:
+        return replace(report, callee_host=host, caller_host=self._channels.own_host_towards(host))
+
+    async def _report(self, peer: NodeId, report: LinkReport) -> None:
+        try:
+            await self._transport.call(peer, LINK_REPORT, encode(report), CALL_SECONDS)
+        except MeshinferError as error:
+            log.debug("cannot report the link to %s: %s", peer, error)
+
+    # --- reports from peers ---------------------------------------------------------------------
+
+    async def _on_report(self, caller: NodeId, payload: bytes) -> bytes:
+        report, now = decode(LinkReport, payload), trio.current_time()
+        state = self._states.get(caller)
+        if state is None and caller in self._members():
+            state = self._states[caller] = LinkState(now)
+        if state is not None:
+            self._reports += 1
+            if not report.callee_host:
+                state.current.add_bandwidth(report.bandwidth_bytes_per_second, 0.0, now)
+            else:
+                self._accept_decision(caller, state, report, now)
+        return encode(Done())
+
+    def _accept_decision(self, caller: NodeId, state: LinkState, report: LinkReport, now: float) -> None:
+        """The peer has chosen a pair of addresses and reports its measurements."""
+        card = self._topology().by_id.get(caller)
+        known = candidate_hosts(
+            card.addresses if card else (), self._transport.peer_host(caller), self._transport.addresses()
+        )
+        # An address that the peer's card does not confirm is the outside of a NAT, which this node cannot dial.
+        state.peer_chose(report.caller_host if report.caller_host in known else None, report, now)

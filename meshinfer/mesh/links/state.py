@@ -1,0 +1,141 @@
+"""One end's state of the link to a neighbour: the measured paths, the path in use, and what is announced. Pure.
+
+A *path* is one pair of addresses. One of the two ends decides which path the link uses: it measures all of them and
+takes the best. The other end knows only that path, from the decider's reports. Either end may become the decider, so
+a `LinkState` holds both its own measurements and the reported ones; its own choice has priority.
+
+Announced figures have hysteresis: a figure changes only when the estimate has moved by a fifth. So an idle mesh
+repeats its announcements unchanged.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple, dataclass, field, replace
+from typing import Literal
+
+from meshinfer.mesh.links.path_estimate import Health, Path, best_path
+from meshinfer.mesh.links.probe_plan import candidate_hosts
+from meshinfer.topology.link import Link, off_the_wire
+from meshinfer.wire.messages import LinkReport
+
+STEADY_SHARE = 0.2
+"""Relative change of an estimate that updates the announced figure."""
+
+LinkChange = Literal["none", "drift", "first"]
+"""What changed in the announcement: nothing, figures that were known before, or a figure that was unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkInputs:
+    """The inputs from which the possible paths follow."""
+
+    addresses: tuple[str, ...] = ()
+    """The peer's addresses, from its card."""
+    connected_host: str | None = None
+    own_addresses: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class AnnouncedFigures:
+    """The announced figures; 0 means unknown."""
+
+    bandwidth_bytes_per_second: float = 0.0
+    rtt_seconds: float = 0.0
+    """Round trip of a probe frame, its transmission time included."""
+    message_seconds: float = 0.0
+    degraded: bool = False
+
+
+@dataclass
+class LinkState:
+    """State of the link to one neighbour."""
+
+    since: float
+    inputs: LinkInputs = field(default_factory=LinkInputs)
+    paths: dict[str, Path] = field(default_factory=dict[str, Path])
+    """The paths that this end measures, by the peer's host. The path that the peer has chosen is in `reported`."""
+    chosen: str | None = None
+    """The path in use, a key of `paths`; None if this end does not decide or no path works."""
+    reported: Path = field(default_factory=Path)
+    """The path that the peer has chosen, as reported by it."""
+    reported_host: str | None = None
+    """The peer's host on that path; None unless its card confirms the address."""
+    reported_at: float | None = None
+    announced: AnnouncedFigures = field(default_factory=AnnouncedFigures)
+    busy: bool = False
+    """A probe is in progress."""
+    not_before: float = 0.0
+    """Earliest time of the next probe."""
+    arrival_reported_at: float = float("-inf")
+    """When the bandwidth of frames from the peer was last reported to it."""
+    _health: Health = field(default_factory=Health)
+
+    @property
+    def current(self) -> Path:
+        return self.paths[self.chosen] if self.chosen else self.reported
+
+    @property
+    def host(self) -> str | None:
+        """The verified host at which runners dial the peer; None until both ends agree on one."""
+        return self.chosen or self.reported_host
+
+    def set_inputs(self, inputs: LinkInputs) -> None:
+        """Update the possible paths. Measurements of paths that remain are kept."""
+        if inputs == self.inputs:
+            return
+        self.inputs = inputs
+        hosts = candidate_hosts(inputs.addresses, inputs.connected_host, inputs.own_addresses)
+        self.paths = {host: self.paths.get(host) or Path() for host in hosts}
+        if self.chosen not in self.paths:
+            self.chosen = None
+
+    def choose(self) -> bool:
+        """Switch to the best path. Returns whether the path changed."""
+        best = best_path(self.paths, self.chosen)
+        if best == self.chosen:
+            return False
+        self.chosen, self._health = best, Health()
+        return True
+
+    def peer_chose(self, host: str | None, report: LinkReport, now: float) -> None:
+        """The peer has chosen a path and reports its measurements.
+
+        `host`: the peer's address on that path; None if this node cannot dial it.
+        """
+        if host != self.reported_host:
+            self.reported_host, self.reported, self._health = host, Path(), Health()
+        self.reported_at = now
+        self.reported.answered(report.rtt_seconds, report.message_seconds, now)
+        if report.bandwidth_bytes_per_second:
+            self.reported.add_bandwidth(report.bandwidth_bytes_per_second, 0.0, now)
+
+    def update_announced(self, now: float) -> LinkChange:
+        """Update the announced figures from the estimates."""
+        path, before = self.current, self.announced
+        self._health.update(path.rtt.value, path.bandwidth_out.value, now)
+        self.announced = AnnouncedFigures(
+            _with_hysteresis(before.bandwidth_bytes_per_second, path.bandwidth_out.value),
+            _with_hysteresis(before.rtt_seconds, path.rtt.value),
+            _with_hysteresis(before.message_seconds, path.message.value),
+            self._health.is_degraded(now),
+        )
+        if self.announced == before:
+            return "none"
+        is_first = any(new and not old for old, new in zip(astuple(before), astuple(self.announced), strict=True))
+        return "first" if is_first else "drift"
+
+    def with_figures(self, link: Link) -> Link:
+        """`link` with the announced measurements added."""
+        announced = self.announced
+        return replace(
+            link,
+            bandwidth_bytes_per_second=announced.bandwidth_bytes_per_second,
+            channel_rtt_seconds=off_the_wire(announced.rtt_seconds, announced.bandwidth_bytes_per_second),
+            message_seconds=announced.message_seconds,
+            degraded=announced.degraded,
+        )
+
+
+def _with_hysteresis(announced: float, value: float) -> float:
+    """`value` if it differs from `announced` by more than a fifth, else `announced`."""
+    return value if value and abs(value - announced) > STEADY_SHARE * announced else announced

@@ -1,0 +1,110 @@
+"""Lets a draft model guess the tokens of the session that runs alone, at the first stage.
+
+While a step is on its way, the draft model reads what it does not know of the text: the prompt, and tokens that were not
+guessed. When it knows all of it, it guesses as many tokens as pay (`pipeline.draft_length`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.sampling import SampleInput
+from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.wire.records import OpenSession
+
+READ_TOKENS = 16
+"""Least number of tokens that it reads at once, if there are as many."""
+MOST_READ_TOKENS = 256
+"""Memory for longer prefill steps is not reserved for it."""
+READ_SECONDS = 0.05
+"""It reads as many tokens at once as take about this time. More would take less time each, but an answer that arrives
+meanwhile waits longer."""
+LEAST_READ = 8
+"""Fewer are read together with the next guess, so that the time of steps can be measured in between."""
+
+
+class Drafting:
+    """The draft model of an instance, and the session that it follows.
+
+    `is_alone`: the instance has one stage, whose steps leave no time to read in. The draft model then reads between them.
+    """
+
+    def __init__(self, draft: DraftModel, *, is_alone: bool) -> None:
+        draft.forget()
+        self._draft, self._is_alone = draft, is_alone
+        self._length = DraftLength()
+        self._session = 0
+        self._read_tokens = READ_TOKENS
+        """Number of tokens that it reads at once now."""
+        self._guessed = 0
+        """Number of its guesses in the step that is on its way."""
+
+    def read(self, session: int, tokens: Sequence[int]) -> bool:
+        """Read a part of the session's text, if there is enough to read. Returns whether it did."""
+        if self._guessed:  # its caches have these guesses, which may be right
+            return False
+        self._follow(session)
+        if self._length.is_paused(len(tokens)) or self._draft.unread(tokens) < LEAST_READ:
+            return False
+        if not self._draft.can_follow(tokens, MOST_DRAFTED):
+            return False
+        began = time.perf_counter()
+        self._draft.read(tokens[:-1], self._read_tokens)  # the last one is needed for the first guess
+        seconds = time.perf_counter() - began
+        if seconds < READ_SECONDS / 2:
+            self._read_tokens = min(2 * self._read_tokens, MOST_READ_TOKENS)
+        elif seconds > READ_SECONDS:
+            self._read_tokens = max(self._read_tokens // 2, READ_TOKENS)
+        return True
+
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+        """The next tokens of the session, which has `tokens` so far; none if guesses do not pay."""
+        if self._is_alone and self.read(session, tokens):
+            return ()
+        self._follow(session)
+        if self._length.is_paused(len(tokens)) or self._draft.unread(tokens) > READ_TOKENS:
+            return ()
+        left = record.max_new_tokens - (len(tokens) - len(record.token_ids))
+        if left <= 1 or not self._draft.can_follow(tokens, MOST_DRAFTED):
+            return ()
+        if not (most := self._length.next(len(tokens))):
+            return ()
+        sampling = replace(record.sampling, top_logprobs=-1)
+        prompt_tokens = len(record.token_ids) - record.emitted
+
+        def how(known: Sequence[int]) -> SampleInput:
+            return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
+
+        began = time.perf_counter()
+        try:
+            guesses = self._draft.guess(tokens, min(most, left - 1), how, record.stop_token_ids)
+        except MeshinferError:
+            self._length.checked(1, 0)
+            return ()
+        if guesses:
+            self._length.drafted(len(guesses), time.perf_counter() - began)
+        self._guessed = len(guesses)
+        return guesses
+
+    def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
+        """Whether the draft model may read or guess for the session's next step."""
+        self._follow(session)
+        return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
+
+    def answered(self, guesses: int, right: int, seconds: float | None) -> None:
+        """A step of the session was answered; after `seconds`, if that time is typical."""
+        if self._guessed:
+            self._length.checked(guesses, right)
+            self._guessed = 0
+        if seconds is not None:
+            self._length.step_took(guesses, seconds)
+
+    def _follow(self, session: int) -> None:
+        if session != self._session:
+            self._session = session
+            self._draft.forget()
+            self._length.begin()

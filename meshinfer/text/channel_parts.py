@@ -1,0 +1,112 @@
+"""Splits an answer that consists of several messages, each for its reader, for the model itself or for a function. Pure.
+
+gpt-oss answers with one message per channel. A call names its function in the header, before or after the channel. What
+`commentary` says to nobody in particular introduces calls, and is for the reader as well as `final`:
+
+    <|channel|>analysis<|message|>The user asks …<|end|><|start|>assistant<|channel|>final<|message|>Paris.<|return|>
+    <|channel|>commentary to=functions.get_weather <|constrain|>json<|message|>{"city": "Paris"}<|call|>
+
+Muse Spark names a recipient instead: `to=self<|message|>…<|eom|><|start|>assistant to=user<|message|>…<|eot|>`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Literal
+
+from meshinfer.text.answer_parts import AnswerPart, AnswerPiece, Buffer, PartKind
+from meshinfer.text.tool_calls.formats import HARMONY, CallFormat
+from meshinfer.text.tool_calls.parser import Definitions, ToolCall, arguments_text, parse_calls
+
+_MESSAGE, _START, _CHANNEL = "<|message|>", "<|start|>", "<|channel|>"
+_ENDS = ("<|end|>", "<|eom|>")
+_RECIPIENT = re.compile(r"to=([^\s<]+)")
+_READERS = ("user", "commentary")
+_FUNCTIONS = "functions."
+
+
+def answers_in_channels(has_token: Callable[[str], bool]) -> bool:
+    """Whether a model with this vocabulary answers in several messages."""
+    return has_token(_MESSAGE) and has_token(_START) and any(map(has_token, _ENDS))
+
+
+class ChannelParts:
+    """Splits one answer. The prompt ended with the beginning of a header."""
+
+    def __init__(self, form: CallFormat | None, tools: Definitions = ()) -> None:
+        """`form`: how the model writes calls; None if it may call no function."""
+        self._form, self._tools = form, tools
+        self._state: PartKind | Literal["header", "call"] = "header"
+        self._header = ""
+        self._buffer = Buffer()
+        """The first header, which may turn out to be text, or the text of a call."""
+        self._is_first = True
+        self._has_calls = False
+
+    @property
+    def in_reasoning(self) -> bool:
+        return self._state == "reasoning"
+
+    def push(self, piece: AnswerPiece) -> list[AnswerPart]:
+        """The parts that `piece` completes."""
+        raw = piece.raw
+        is_marker = raw in (_MESSAGE, _START, _CHANNEL, *_ENDS)
+        if self._is_first and (start := raw.strip()):
+            self._is_first = False
+            if not is_marker and not start.startswith("to="[: len(start)]):
+                self._state = "content"  # a prompt or a small model may leave out the header
+        if raw in (_START, *_ENDS):
+            out = self._call(is_complete=True) if self._state == "call" else []
+            self._state, self._header = "header", ""
+            self._buffer.take_all()
+            return out
+        if self._state == "header":
+            if raw == _MESSAGE:
+                self._state = self._state_after(self._header)
+                self._buffer.take_all()
+            else:
+                self._header += raw
+                self._buffer.pieces.append(piece)
+            return []
+        if self._state == "call":
+            self._buffer.pieces.append(piece)
+            return []
+        return [AnswerPart(self._state, (piece,))]
+
+    def finish(self, *, is_complete: bool) -> list[AnswerPart]:
+        """The parts that were held back. `is_complete`: the model ended the answer itself, so a call in it is whole."""
+        if self._state == "call":
+            return self._call(is_complete=is_complete)
+        if self._state == "header" and _CHANNEL not in self._header and self._buffer.pieces:
+            return [AnswerPart("content", tuple(self._buffer.take_all()))]  # it only looked like a header
+        return []
+
+    def _state_after(self, header: str) -> PartKind | Literal["call"]:
+        recipient = _recipient(header)
+        if recipient and recipient not in (*_READERS, "self"):
+            return "call" if self._form else "reasoning"
+        _, channel, name = header.rpartition(_CHANNEL)
+        if channel:
+            return "reasoning" if name.strip().startswith("analysis") else "content"
+        return "reasoning" if recipient == "self" else "content"
+
+    def _call(self, *, is_complete: bool) -> list[AnswerPart]:
+        assert self._form is not None
+        text, pieces = self._buffer.raw, tuple(self._buffer.take_all())
+        calls: tuple[ToolCall, ...] = ()
+        if is_complete and self._form == HARMONY:
+            arguments = arguments_text(text)
+            name = _recipient(self._header).removeprefix(_FUNCTIONS)
+            calls = (ToolCall(name, arguments),) if arguments is not None else ()
+        elif is_complete:
+            calls = parse_calls(self._form, text, self._tools)
+        if self._has_calls and not is_complete:  # the client runs those before it
+            return []
+        self._has_calls = self._has_calls or bool(calls)
+        return [AnswerPart("content", calls=calls) if calls else AnswerPart("content", pieces)]
+
+
+def _recipient(header: str) -> str:
+    match = _RECIPIENT.search(header)
+    return match[1] if match else ""

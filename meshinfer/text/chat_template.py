@@ -1,0 +1,296 @@
+"""Renders a conversation into the prompt format that its model was trained on: the chat template.
+
+A chat template is a Jinja program that comes with the model, so it is untrusted code. It runs in Jinja's immutable
+sandbox, which gives no access to files, modules or Python's internals. The sandbox offers the helpers that template
+authors rely on, which are transformers' conventions: `raise_exception`, `strftime_now`, a `tojson` that keeps non-ASCII
+text, loop controls and the `generation` tag. transformers itself is not imported: that takes 1.3 s and 40 MB,
+and loads torch where it is installed. A test compares the two renderers.
+
+User text must never become a special token. `text.model.TextModel` ensures that; this module protects the input.
+`Shield.guard` breaks every special token's text in a caller's message with a character that occurs nowhere in the
+conversation. `Shield.lift` removes that character once the template's own special tokens have been replaced.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property, lru_cache, partial
+from typing import Any, Protocol
+
+import jinja2
+import jinja2.nodes
+from jinja2.ext import Extension, loopcontrols
+from jinja2.parser import Parser
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+from jinja2.utils import Namespace
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.text.word_finder import WordFinder
+
+MAX_TEMPLATE_CHARS = 1024 * 1024
+"""The longest published template has 30 KB, so anything larger is not a template."""
+
+_FIRST_SHIELD, _LAST_SHIELD = 0xF0000, 0xFFFFD
+"""Planes 15 and 16 are private use: no standard assigns their characters, so hardly any text contains them."""
+
+
+class Template(Protocol):
+    """What renders conversations: a Jinja program, or a function of mlx-lm."""
+
+    source: str
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+    ) -> str: ...
+
+
+_SHORT_CHARS = 4096
+"""Most messages are short and have no character with which a special token begins, which is found out at once."""
+
+
+class ChatTemplate:
+    """A compiled chat template."""
+
+    def __init__(self, source: str, names: Mapping[str, str], clock: Callable[[], datetime]) -> None:
+        """Compile `source`.
+
+        Args:
+            source: the Jinja program.
+            names: variables for the template, such as `bos_token`.
+            clock: for templates that print the date.
+
+        Raises:
+            CorruptModel: it does not compile.
+        """
+        if len(source) > MAX_TEMPLATE_CHARS:
+            raise CorruptModel(f"a chat template of {len(source)} characters", expected=f"at most {MAX_TEMPLATE_CHARS}")
+        environment = ImmutableSandboxedEnvironment(
+            trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols]
+        )
+        environment.filters["tojson"] = _to_json
+        helpers: dict[str, Any] = {
+            "range": environment.globals["range"],
+            "joiner": environment.globals["joiner"],
+            "cycler": environment.globals["cycler"],
+            "dict": _dict,
+            "namespace": _Namespace,
+            "raise_exception": _raise,
+            "strftime_now": partial(_strftime_now, clock),
+        }
+        environment.globals.clear()
+        environment.globals.update(helpers)
+        try:
+            self._template = environment.from_string(source)
+        except jinja2.TemplateSyntaxError as error:
+            raise CorruptModel(
+                f"the chat template does not compile: {error.message} (line {error.lineno})",
+                do="pull the model again, or report it to its author",
+            ) from error
+        self.source = source
+        self._names = dict(names)
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+    ) -> str:
+        """The prompt for `messages`, up to where the assistant's answer begins.
+
+        Args:
+            messages: with their content as a string.
+            tools: JSON schemas of the functions that the model may call.
+            template_arguments: other variables that the template reads, such as `enable_thinking`.
+
+        Raises:
+            BadInput: the template rejects this conversation (roles that do not alternate, no system role, …).
+        """
+        if self._reads_parts_only:
+            messages = [_in_parts(message) for message in messages]
+        return self._render(messages, tools, template_arguments or {})
+
+    @cached_property
+    def _reads_parts_only(self) -> bool:
+        """Templates of models that see images may iterate over a message's parts, and write nothing for a string."""
+        probe = {"role": "user", "content": "probe"}
+
+        def is_written(message: Mapping[str, Any]) -> bool:
+            try:
+                return "probe" in self._render([message], None, {})
+            except BadInput:
+                return False
+
+        return "content" in self.source and not is_written(probe) and is_written(_in_parts(probe))
+
+    def _render(
+        self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | None, variables: Mapping[str, Any]
+    ) -> str:
+        # `tools` and `documents` must be given: templates test whether they are none, and an undefined variable passes
+        # some of these tests.
+        given = {"documents": None, "add_generation_prompt": True, **self._names, **variables}
+        try:
+            return self._template.render({**given, "messages": messages, "tools": tools or None})
+        except jinja2.TemplateError as error:
+            raise BadInput(
+                f"the model's chat template refuses this conversation: {error}",
+                expected="messages in an order and with roles that the model was trained on",
+            ) from error
+        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, RecursionError) as error:
+            # The template's expressions raise these when a message lacks a field that they expect.
+            raise BadInput(
+                f"the model's chat template fails on this conversation: {type(error).__name__}: {error}",
+                expected="messages with the fields that the template reads",
+            ) from error
+
+
+def _in_parts(message: Mapping[str, Any]) -> dict[str, Any]:
+    return {**message, "content": [{"type": "text", "text": message.get("content") or ""}]}
+
+
+@dataclass(frozen=True, slots=True)
+class Shield:
+    """Keeps special tokens' texts that callers wrote apart from those that the template writes."""
+
+    words: tuple[str, ...]
+    """The texts of the special tokens, longest first."""
+    mark: str
+    """A character that occurs nowhere in the guarded values."""
+
+    @classmethod
+    def over(cls, words: Iterable[str], values: Any) -> Shield:
+        """A shield whose mark occurs in no string of the JSON-like `values`."""
+        text = "".join(_strings(values))
+        # Nearly always the first one. Collecting the characters of a text takes 40 ms per MB.
+        first = map(chr, range(_FIRST_SHIELD, _FIRST_SHIELD + 4))
+        mark = next((mark for mark in first if mark not in text), None)
+        if mark is None:
+            used = set(text)
+            mark = next((chr(code) for code in range(_FIRST_SHIELD, _LAST_SHIELD) if chr(code) not in used), None)
+        if mark is None:
+            raise BadInput("a conversation with every private-use character there is", expected="text")
+        return cls(tuple(sorted(words, key=lambda word: (-len(word), word))), mark)
+
+    def guard(self, values: Any) -> Any:
+        """`values` with every string guarded, except the keys of mappings, which belong to the protocol."""
+        if isinstance(values, str):
+            return self._guard_text(values)
+        if isinstance(values, Mapping):
+            return {key: self.guard(value) for key, value in values.items()}
+        if isinstance(values, (list, tuple)):
+            return [self.guard(value) for value in values]
+        return values
+
+    def lift(self, text: str) -> str:
+        return text.replace(self.mark, "")
+
+    def _guard_text(self, text: str) -> str:
+        words = _special_words(self.words)
+        if len(text) < _SHORT_CHARS and not words.first_characters.intersection(text):
+            return text
+        guarded = words.finder.replace(text, self._break)
+        while guarded != text:  # again, because words may overlap
+            text, guarded = guarded, words.finder.replace(guarded, self._break)
+        # A template may join two texts into one special token: "<|im_" and "end|>". So break a text that ends with the
+        # beginning of a special token; templates trim texts, so ignore trailing spaces.
+        body = text.rstrip()
+        end = body[-words.longest :]
+        if any(first in end for first in words.first_characters) and any(
+            end[start:] in words.beginnings for start in range(len(end))
+        ):
+            text = body + self.mark + text[len(body) :]
+        return text
+
+    def _break(self, word: str) -> str:
+        return word[0] + self.mark + word[1:]
+
+
+@dataclass(frozen=True, slots=True)
+class _SpecialWords:
+    finder: WordFinder
+    first_characters: frozenset[str]
+    beginnings: frozenset[str]
+    """Every beginning of a word, without the word itself."""
+    longest: int
+
+
+@lru_cache(maxsize=8)
+def _special_words(words: tuple[str, ...]) -> _SpecialWords:
+    breakable = [word for word in words if len(word) > 1]
+    return _SpecialWords(
+        finder=WordFinder(breakable),
+        first_characters=frozenset(word[0] for word in breakable),
+        beginnings=frozenset(word[:length] for word in breakable for length in range(1, len(word))),
+        longest=max(map(len, breakable), default=1),
+    )
+
+
+def _strings(values: Any) -> Iterable[str]:
+    if isinstance(values, str):
+        yield values
+    elif isinstance(values, Mapping):
+        for key, value in values.items():
+            yield str(key)
+            yield from _strings(value)
+    elif isinstance(values, (list, tuple)):
+        for value in values:
+            yield from _strings(value)
+
+
+class _GenerationTag(Extension):
+    """`{% generation %}` marks the assistant's tokens for training; this one renders its body unchanged."""
+
+    tags = {"generation"}  # noqa: RUF012 - Jinja's interface
+
+    def parse(self, parser: Parser) -> list[jinja2.nodes.Node]:
+        next(parser.stream)
+        return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+
+
+class _Namespace(Namespace):
+    """Jinja's namespace, but without names that begin with an underscore, which only an attack would set."""
+
+    def __init__(self, **items: Any) -> None:
+        _reject_private_names(items)
+        super().__init__(items)
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        _reject_private_names([name])
+        super().__setitem__(name, value)
+
+
+def _reject_private_names(names: Iterable[str]) -> None:
+    for name in names:
+        if name.startswith("_"):
+            raise jinja2.TemplateError(f"a chat template may not set {name!r}")
+
+
+def _dict(*sources: Any, **items: Any) -> dict[str, Any]:
+    """`dict` as a function: templates call it, and must not reach the attributes of the class."""
+    return dict(*sources, **items)
+
+
+def _raise(message: str) -> None:
+    raise jinja2.TemplateError(message)
+
+
+def _strftime_now(clock: Callable[[], datetime], form: str) -> str:
+    return clock().strftime(form)
+
+
+def _to_json(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    """Jinja's own `tojson` escapes `<` and `&` for HTML, which models never saw in training."""
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)

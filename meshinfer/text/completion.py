@@ -1,0 +1,160 @@
+"""Turns the tokens of one answer into what its client gets: text, reasoning and function calls. Pure.
+
+`push` takes a token and returns what can be sent now; `finish` returns the rest at the end. Both lag behind the tokens,
+because a character may be incomplete, or a text may begin a marker or a stop string. The tokens of `TextDelta` lag as
+well, so that log-probabilities do not reveal text that a stop string cuts off.
+
+A token passes three steps: the detokeniser makes text of it, `marked_parts` or `channel_parts` finds out what the text belongs
+to, and `stop_strings` ends the text for the reader.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from meshinfer.text.answer_parts import AnswerPart, AnswerPiece
+from meshinfer.text.channel_parts import ChannelParts
+from meshinfer.text.interface import TextSide
+from meshinfer.text.marked_parts import MarkedParts, Markers
+from meshinfer.text.stop_strings import StopScanner
+from meshinfer.text.tool_calls.parser import Definitions, ToolCall
+from meshinfer.wire.requests import Generated
+
+
+@dataclass(frozen=True, slots=True)
+class TextDelta:
+    """The next piece of an answer."""
+
+    text: str
+    tokens: tuple[Generated, ...] = ()
+    """The tokens that this text completes; none of them touches a stop string."""
+    reasoning: str = ""
+    """What the model writes for itself before it answers, if it marks that."""
+    tool_calls: tuple[ToolCall, ...] = ()
+    """Complete calls."""
+
+    def __bool__(self) -> bool:
+        return bool(self.text or self.tokens or self.reasoning or self.tool_calls)
+
+
+class TextAnswer:
+    """The state of one answer at its origin."""
+
+    def __init__(
+        self,
+        model: TextSide,
+        stops: Sequence[str],
+        *,
+        channels: bool = True,
+        prompt_ids: Sequence[int] = (),
+        tools: Definitions = (),
+        parallel_calls: bool = True,
+        stop_token_ids: Sequence[int] = (),
+        continues: bool = False,
+    ) -> None:
+        """See the arguments of `api.dialect.Tools`.
+
+        Args:
+            model: wrote the answer.
+            stops: strings that end the text for the reader.
+            channels: the prompt was a conversation, so the answer may have reasoning and calls.
+            prompt_ids: the prompt, which may end inside reasoning.
+            tools: the functions that the model may call.
+            parallel_calls: the answer goes on after a call.
+            stop_token_ids: tokens that end this answer besides the model's own.
+            continues: the answer continues a text, so a space at its start counts.
+        """
+        self._model = model
+        self._parts = _parts(model, prompt_ids, tools) if channels else MarkedParts(Markers())
+        self._parallel_calls = parallel_calls
+        self._detokeniser = model.detokeniser(continues=continues)
+        self._scanner = StopScanner(stops)
+        self._stop_token_ids = frozenset((*model.stop_token_ids, *stop_token_ids))
+        self._unfinished: list[Generated] = []
+        """Tokens of a character that is not complete."""
+        self._waiting: deque[tuple[int, Generated]] = deque()
+        """Tokens not sent yet, each with the number of characters that must be sent before it may be."""
+        self._characters = 0
+        """Characters for the reader so far."""
+        self._sent = 0
+        """Characters that were sent."""
+        self.stop: str | None = None
+        """The stop string that ended the answer; nothing is returned after it."""
+        self.calls = 0
+        """Number of function calls."""
+        self.reasoning_tokens = 0
+
+    @property
+    def is_over(self) -> bool:
+        """Nothing that the model goes on to write belongs to the answer."""
+        return self.stop is not None or (self.calls > 0 and not self._parallel_calls)
+
+    def push(self, token: Generated) -> TextDelta:
+        """What can be sent after `token`. A stop token only ends the answer and has no text."""
+        if self.is_over or token.token_id in self._stop_token_ids:
+            return TextDelta("")
+        text = self._detokeniser.push(token.token_id)
+        name = "" if text else self._model.special_name(token.token_id)
+        if self._detokeniser.unfinished and not name:
+            piece = AnswerPiece(text, tokens=tuple(self._unfinished)) if text else None
+            self._unfinished = [*([] if text else self._unfinished), token]
+        else:
+            piece = AnswerPiece(text, name, (*self._unfinished, token))
+            self._unfinished = []
+        was_reasoning = self._parts.in_reasoning
+        delta = self._delta(self._parts.push(piece)) if piece else TextDelta("")
+        self.reasoning_tokens += was_reasoning or self._parts.in_reasoning
+        return delta
+
+    def finish(self, *, is_complete: bool = True) -> TextDelta:
+        """What was held back, when the answer ends without a stop string.
+
+        `is_complete`: the model ended it. Otherwise it was cut off, and a call at its end is text.
+        """
+        if self.is_over:
+            return TextDelta("")
+        last = AnswerPiece(self._detokeniser.flush(), tokens=tuple(self._unfinished))
+        parts = self._parts.push(last) if last.text else []
+        delta = self._delta([*parts, *self._parts.finish(is_complete=is_complete)])
+        return delta if self.stop is not None else self._merge(delta, self._scanner.flush())
+
+    def _delta(self, parts: Sequence[AnswerPart]) -> TextDelta:
+        text, reasoning, calls = "", "", list[ToolCall]()
+        for part in parts:
+            if self.is_over:
+                break
+            if part.calls:
+                text += self._scanner.release()
+                calls += part.calls if self._parallel_calls else part.calls[:1]
+                self.calls += len(part.calls)
+            elif part.kind == "reasoning":
+                reasoning += "".join([piece.text for piece in part.pieces])
+            else:
+                text += self._for_reader(part.pieces)
+        return self._merge(TextDelta("", reasoning=reasoning, tool_calls=tuple(calls)), text)
+
+    def _for_reader(self, pieces: Sequence[AnswerPiece]) -> str:
+        for piece in pieces:
+            self._characters += len(piece.text)
+            self._waiting.extend((self._characters, token) for token in piece.tokens)
+        scanned = self._scanner.push("".join([piece.text for piece in pieces]))
+        self.stop = scanned.stop
+        return scanned.text
+
+    def _merge(self, delta: TextDelta, text: str) -> TextDelta:
+        """`delta` with more text, and the tokens that may be sent with it."""
+        self._sent += len(text)
+        tokens = list(delta.tokens)
+        while self._waiting and self._waiting[0][0] <= self._sent:
+            tokens.append(self._waiting.popleft()[1])
+        return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls)
+
+
+def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts:
+    calls = model.call_format if tools else None
+    if model.answers_in_channels:
+        return ChannelParts(calls, tools)
+    markers = Markers(model.reasoning_markers, calls, tools, model.structural_markers)
+    return MarkedParts(markers, begins_in_reasoning=model.begins_reasoning(prompt_ids))

@@ -1,0 +1,137 @@
+"""Grammars for answers: JSON schemas, regular expressions and Lark grammars, in the form of llguidance.
+
+An agent compiles a grammar before anything is placed, so that its client learns at once what is wrong with it. The last
+stage compiles it again with the model's vocabulary (`grammar_process`).
+
+llguidance is only imported when there is a grammar.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.grammar.json_schema import closed, parse_schema
+
+if TYPE_CHECKING:
+    from llguidance import LLParserLimits
+
+T = TypeVar("T")
+
+GrammarKind = Literal["json_object", "json_schema", "regex", "lark"]
+
+MAX_SOURCE_CHARS = 128 * 1024
+"""OpenAI accepts schemas with 120,000 characters. Compiling one of this size takes up to half a second."""
+STACK_BYTES = 256 * 1024 * 1024
+"""Stack of the threads that compile. llguidance recurses: with the usual 8 MB, a schema in which 1,000 definitions refer to
+each other ends the process. Only what is used takes memory."""
+MAX_LEXER_STATES = 50_000
+"""Limit for each grammar. A state takes 1 to 2 kB."""
+JSON_OPTIONS: Mapping[str, Any] = {
+    # Without a limit, small models write spaces between the parts of a JSON text until their last token.
+    "whitespace_pattern": r"[ ]|\n([ ]{0,20}|\t{0,10})",
+    # Ignore keywords that no grammar can express, but report them.
+    "lenient": True,
+}
+
+
+def limits() -> LLParserLimits:
+    """The effort that a grammar may take. Everything else has llguidance's limits, which allow 20 ms for a token."""
+    from llguidance import LLParserLimits  # noqa: PLC0415 - see above
+
+    return LLParserLimits(max_lexer_states=MAX_LEXER_STATES, verbose_errors=False)
+
+
+def grammar_of(kind: GrammarKind, source: str, *, is_strict: bool = False) -> str:
+    """The grammar of an answer that matches `source`. Blocks for up to half a second: call it in a thread.
+
+    Args:
+        kind: what `source` is.
+        source: a JSON schema as text, a regular expression, or a grammar in llguidance's variant of Lark or in the GBNF of
+            llama.cpp.
+        is_strict: refuse schemas with keywords that no grammar can express, such as `uniqueItems`. Otherwise these
+            keywords are ignored.
+
+    Raises:
+        BadInput: it cannot be compiled, or is too large.
+    """
+    if len(source) > MAX_SOURCE_CHARS:
+        raise BadInput(
+            f"the {_CALLED[kind]} has {len(source)} characters", expected=f"at most {MAX_SOURCE_CHARS}", do="shorten it"
+        )
+    return _compiled(kind, source, is_strict)
+
+
+_CALLED = {
+    "json_object": "JSON schema",
+    "json_schema": "JSON schema",
+    "regex": "regular expression",
+    "lark": "grammar",
+}
+
+
+@lru_cache(maxsize=64)
+def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
+    """Cached, because programs send the same schema with every request."""
+    from llguidance import LLMatcher, LLTokenizer  # noqa: PLC0415 - see above
+
+    if kind in ("json_object", "json_schema"):
+        schema = closed(parse_schema(source)) if kind == "json_schema" else {"type": "object"}
+        # Not by llguidance's function for it, which holds the interpreter lock for 50 ms with a schema of 100 kB.
+        grammar = json.dumps({"grammars": [{"json_schema": {**schema, "x-guidance": JSON_OPTIONS}}]})
+    elif kind == "regex":
+        grammar = LLMatcher.grammar_from_regex(source)
+    else:
+        grammar = json.dumps({"grammars": [{"lark_grammar": _as_lark(source)}]})
+    # The vocabulary plays no part: a text is valid or not, however a model splits it.
+    matcher = with_deep_stack(lambda: LLMatcher(LLTokenizer("byte", slices=[]), grammar, limits=limits(), log_level=0))
+    if matcher.is_error():
+        raise BadInput(f"the {_CALLED[kind]} cannot be used: {_reason(matcher.get_error())}")
+    ignored = [text for text in matcher.get_grammar_warnings() if text.startswith("Unimplemented keys")]
+    if is_strict and ignored:
+        raise BadInput(
+            f"the JSON schema has keywords that an answer cannot be held to: {'; '.join(ignored)[:500]}",
+            do="leave them out, or do not ask for strict output",
+        )
+    return grammar
+
+
+def _as_lark(source: str) -> str:
+    if "::=" not in source:
+        return source
+    from llguidance.gbnf_to_lark import any_to_lark  # noqa: PLC0415 - see above
+
+    try:
+        return any_to_lark(source)
+    except Exception as error:  # the converter also raises IndexError and RecursionError
+        raise BadInput(f"the grammar cannot be read as GBNF: {str(error)[:300] or type(error).__name__}") from error
+
+
+def _reason(error: str) -> str:
+    """An error of llguidance in one line, without the lines that show the place."""
+    lines = [line.strip() for line in error.partition("; following special tokens")[0].splitlines()]
+    return " ".join(line for line in lines if line.strip("^") and not re.match(r"\d+ \|", line))[:500]
+
+
+def with_deep_stack(work: Callable[[], T]) -> T:
+    """Run `work` on a thread with a large stack. Returns its result, or raises its error."""
+    result = Future[T]()
+
+    def run() -> None:
+        try:
+            result.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - the caller gets it
+            result.set_exception(error)
+
+    usual = threading.stack_size(STACK_BYTES)
+    try:
+        threading.Thread(target=run, name="compiles a grammar").start()
+    finally:
+        threading.stack_size(usual)
+    return result.result()

@@ -1,0 +1,154 @@
+"""The process that follows the grammars of a runner's sessions: `python -m meshinfer.runner grammar …`.
+
+For each session it knows where the answer stands in its grammar, and tells which tokens may follow. The state depends only
+on the tokens, so an answer that continues on another node stays valid there.
+
+Grammars are compiled on a thread of their own: a large one takes 0.2 s, and other answers must go on. llguidance does not
+hold Python's interpreter lock meanwhile.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
+
+from meshinfer.models.filenames import FORMATS_USED
+from meshinfer.text.grammar.compiler import limits, with_deep_stack
+from meshinfer.text.model import TextModel
+from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, GRAMMAR_ORDERS, Advance, Allowed, Follow, Forget, Unfit
+from meshinfer.wire.records import MAX_RECORD_BYTES
+
+log = logging.getLogger(__name__)
+
+IDLE_SECONDS = 3 * 3600.0
+"""Without grammars the process ends after this time, which frees 100 MB and more. The next grammar starts it again, and that
+answer begins 1 to 2 s later."""
+
+
+class _GrammarTokenizer:
+    """A model's tokens, as llguidance asks for them."""
+
+    bos_token_id = None
+    eos_token_id = None
+    """llguidance then adds a token of its own. The tokens that end an answer may also occur in a grammar, as `<|call|>`."""
+
+    def __init__(self, model: TextModel, size: int) -> None:
+        self._encode = model.encode_answer
+        texts = [model.token_text(token_id) for token_id in range(size)]
+        self.tokens = [data or name.encode() for name, data in texts]
+        self.special_token_ids = [token_id for token_id, (name, data) in enumerate(texts) if name and not data]
+        self.greedy: LLTokenizer | None = None
+
+    def __call__(self, text: bytes) -> list[int]:
+        """The usual tokens of a text that the grammar demands."""
+        token_ids = list(self._encode(text.decode("utf-8", "replace")))
+        if self.greedy is None or b"".join(self.tokens[token_id] for token_id in token_ids) == text:
+            return token_ids
+        # Some tokenizers put a space before every text.
+        return self.greedy.greedy_tokenize(text.decode("utf-8", "replace"))
+
+
+def vocabulary_of(model: TextModel, size: int) -> LLTokenizer:
+    """The first `size` tokens of `model`. Takes seconds for large vocabularies."""
+    vocabulary = _GrammarTokenizer(model, size)
+    vocabulary.greedy = LLTokenizer(TokenizerWrapper(vocabulary))
+    return vocabulary.greedy
+
+
+class GrammarFollower:
+    """Answers the runner's orders. `send` may be called on another thread."""
+
+    def __init__(self, vocabulary: LLTokenizer, connection: Connection) -> None:
+        self._vocabulary = vocabulary
+        self._connection = connection
+        self._lock = threading.Lock()
+        """Guards `_answers` and sending."""
+        self._answers: dict[int, _Answer | None] = {}
+        """None: its grammar is being compiled."""
+        self._compiling = ThreadPoolExecutor(1)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._answers
+
+    def obey(self, order: Follow | Advance | Forget) -> None:
+        match order:
+            case Follow(number):
+                self._answers[number] = None
+                self._compiling.submit(self._begin, order)
+            case Advance(number, token_id):
+                if answer := self._answers.get(number):
+                    self._send(answer.advance(token_id))
+            case Forget(number):
+                with self._lock:
+                    self._answers.pop(number, None)
+
+    def _begin(self, order: Follow) -> None:
+        try:
+            answer = with_deep_stack(lambda: _Answer(self._vocabulary, order))
+            state = answer.state()
+        except Exception as error:  # its origin must learn of any error, or it would wait forever
+            log.exception("a grammar cannot be used")
+            self._send(Unfit(order.number, f"{type(error).__name__}: {error}"[:2048]))
+            return
+        with self._lock:
+            if order.number not in self._answers:
+                return
+            self._answers[order.number] = answer
+        self._send(state)
+
+    def _send(self, message: Allowed | Unfit) -> None:
+        with self._lock:
+            self._connection.send_bytes(GRAMMAR_ANSWERS.encode(message))
+
+
+class _Answer:
+    """One answer and its place in the grammar."""
+
+    def __init__(self, vocabulary: LLTokenizer, order: Follow) -> None:
+        self._number = order.number
+        self._index = len(order.emitted_ids)
+        self._stop_token_ids = order.stop_token_ids
+        self._end = vocabulary.eos_token
+        self._matcher = LLMatcher(vocabulary, order.grammar, limits=limits(), log_level=0)
+        if order.emitted_ids:
+            self._matcher.consume_tokens(list(order.emitted_ids))
+
+    def advance(self, token_id: int) -> Allowed | Unfit:
+        self._matcher.consume_token(token_id)
+        self._index += 1
+        return self.state()
+
+    def state(self) -> Allowed | Unfit:
+        bits = bytearray(self._matcher.compute_bitmask())
+        if self._matcher.is_error():
+            return Unfit(self._number, self._matcher.get_error()[:2048])
+        bits[self._end // 8] &= ~(1 << self._end % 8)
+        if self._matcher.is_accepting():
+            for token_id in self._stop_token_ids:
+                if token_id < self._end:
+                    bits[token_id // 8] |= 1 << token_id % 8
+        if not any(bits):
+            return Unfit(self._number, "no token of the model continues the answer in this grammar")
+        return Allowed(self._number, self._index, bytes(bits))
+
+
+def follow_grammars(connection: Connection, directory: Path, vocabulary_size: int) -> None:
+    """Serve the runner at the other end of `connection` until it is gone, or has had no grammar for a while."""
+    follower = GrammarFollower(vocabulary_of(TextModel.load(directory), vocabulary_size), connection)
+    connection.send_bytes(b"ready")
+    try:
+        while connection.poll(IDLE_SECONDS) or not follower.is_idle:
+            order = GRAMMAR_ORDERS.decode(connection.recv_bytes(), MAX_RECORD_BYTES)
+            follower.obey(order)
+            if isinstance(order, Follow):
+                with suppress(OSError):  # such as that of a full disk: the next process then starts later
+                    (directory / FORMATS_USED).touch()
+    except (EOFError, OSError):
+        log.debug("the runner is gone")

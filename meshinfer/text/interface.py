@@ -1,0 +1,162 @@
+"""What the rest of an agent needs of the text side of a model: prompts become tokens, and tokens become text.
+
+`TextModel` does both where it is loaded. `TextProcess` leaves prompts to a process of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any
+
+from meshinfer.text.detokeniser import Detokeniser, TokenBytes
+from meshinfer.text.tool_calls.formats import CallFormat
+
+_MARKER_TOKENS = 16
+"""The end of a prompt in which a marker and whitespace after it are looked for."""
+
+
+class TextSide:
+    """The text side of a model. Several threads may use it."""
+
+    stop_token_ids: tuple[int, ...]
+    """Tokens that end an answer."""
+    infill_stop_ids: tuple[int, ...] = ()
+    """Tokens that end the middle in fill-in-the-middle. Empty if the model has no tokens for that."""
+    max_context_tokens: int | None
+    """The longest context that the model was trained for; None if its config does not say."""
+    vocab_size: int
+    answers_in_channels: bool
+    """It answers in several messages, of which some are not for the reader."""
+    has_chat_template: bool
+    usual_sampling: Mapping[str, Any]
+    """Temperature, top-p, top-k and min-p that its makers suggest: fields of `wire.records.Sampling`, or none of them."""
+    _special_text: Mapping[int, str]
+    """The names of the special tokens."""
+    _token_bytes: TokenBytes
+
+    # --- prompts: call these in a thread ----------------------------------------------------------
+
+    def render_chat(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+        most_tokens: int | None = None,
+        continue_last: bool = False,
+    ) -> tuple[int, ...]:
+        """Token ids of a conversation, up to where the assistant's answer begins.
+
+        Args:
+            messages: mappings with `role`, `content` (text, parts or null) and any other fields that the template
+                reads. A conversation that the template refuses is adapted to it (`conversation.render_adapted`).
+            tools: JSON schemas of the functions that the model may call.
+            template_arguments: other variables that the template reads, such as `enable_thinking`.
+            most_tokens: refuse longer prompts, if possible without encoding them whole.
+            continue_last: if the last message is from the assistant, it is the beginning of the answer.
+
+        Raises:
+            NoChatTemplate: the model only continues texts.
+            BadInput: its template rejects this conversation.
+            PromptTooLong: it certainly has more than `most_tokens`.
+        """
+        raise NotImplementedError
+
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        """Token ids of a prompt without a conversation. With `parse_special`, special tokens may be written by name.
+        With `add_special`, the tokens that this model expects around a text are added.
+
+        Raises:
+            PromptTooLong: it certainly has more than `most_tokens`.
+        """
+        raise NotImplementedError
+
+    def encode_answer(self, text: str) -> tuple[int, ...]:
+        """Token ids of a text as the model would write it: without special tokens."""
+        raise NotImplementedError
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        """Token ids of a prompt for the text between `prefix` and `suffix`. Needs a model with `infill_stop_ids`.
+
+        Raises:
+            PromptTooLong: it certainly has more than `most_tokens`.
+        """
+        raise NotImplementedError
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        """DRY's sequence breakers as in `wire.records.Sampling`: the tokens that contain one of these texts.
+
+        A text that no token contains is represented by its last token.
+        """
+        raise NotImplementedError
+
+    # --- answers ----------------------------------------------------------------------------------
+
+    @cached_property
+    def call_format(self) -> CallFormat:
+        """How this model writes function calls."""
+        raise NotImplementedError
+
+    @cached_property
+    def reasoning_markers(self) -> tuple[str, str] | None:
+        """The texts before and after this model's reasoning; None if it does not mark any in this way."""
+        raise NotImplementedError
+
+    @cached_property
+    def structural_markers(self) -> tuple[str, ...]:
+        """Texts around the answer that are not for the reader."""
+        raise NotImplementedError
+
+    @cached_property
+    def special_ids(self) -> Mapping[str, int]:
+        """The special tokens by name."""
+        return {name: token_id for token_id, name in self._special_text.items()}
+
+    def begins_reasoning(self, prompt_ids: Sequence[int]) -> bool:
+        """Whether the prompt ends with the marker before reasoning, so that the answer begins inside."""
+        if self.reasoning_markers is None:
+            return False
+        end = b"".join(data or name.encode() for name, data in map(self.token_text, prompt_ids[-_MARKER_TOKENS:]))
+        return end.decode("utf-8", "replace").rstrip().endswith(self.reasoning_markers[0])
+
+    def detokeniser(self, *, continues: bool = False) -> Detokeniser:
+        """A new detokeniser, for one answer."""
+        return Detokeniser(self._token_bytes, continues=continues)
+
+    def special_name(self, token_id: int) -> str:
+        """The name of a special token; empty for others."""
+        return self._special_text.get(token_id, "")
+
+    def token_text(self, token_id: int) -> tuple[str, bytes]:
+        """The text and the bytes of one token, as log-probabilities report them.
+
+        For a special token these are its name and no bytes. Special tokens never appear in an answer's text.
+        """
+        name = self._special_text.get(token_id)
+        if name is not None:
+            return name, b""
+        data = self._token_bytes.of(token_id, False) or b""
+        return data.decode("utf-8", "replace"), data
+
+    def for_answers(self) -> dict[str, Any]:
+        """The attributes that answers need, for a `TextSide` in another process."""
+        return {name: getattr(self, name) for name in _FOR_ANSWERS}
+
+
+_FOR_ANSWERS = (
+    "stop_token_ids",
+    "infill_stop_ids",
+    "max_context_tokens",
+    "vocab_size",
+    "answers_in_channels",
+    "has_chat_template",
+    "usual_sampling",
+    "_special_text",
+    "_token_bytes",
+    "call_format",
+    "reasoning_markers",
+    "structural_markers",
+)

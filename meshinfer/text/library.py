@@ -1,0 +1,96 @@
+"""Loads and caches the text sides of the models in use."""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from meshinfer.base.errors import DeadlineExceeded
+from meshinfer.text.files import tokenizer_time
+from meshinfer.text.interface import TextSide
+
+KEPT = 4
+"""Models whose tokenizers stay loaded. One with 256,000 tokens takes 300 MB, and few nodes use more models at a time."""
+
+LOAD_SECONDS = 60.0
+"""The largest tokenizer took 1.5 s to read; a busy old laptop may take ten times as long."""
+
+SAME_SECONDS = 1.0
+"""For this long, a tokenizer counts as unchanged after a look at its file."""
+
+
+class TextLibrary:
+    """Loads text models on demand and drops the least recently used ones."""
+
+    def __init__(self, load: Callable[[Path], TextSide] | None = None) -> None:
+        """`load` loads the model in a directory, in a thread. None: `TextModel.load`, which stops all other threads."""
+        self._load = load or _load_here
+        self._models: OrderedDict[tuple[Path, int], TextSide] = OrderedDict()
+        """At most KEPT, most recently used last; the key is the directory and the time its tokenizer was written."""
+        self._looked: dict[Path, tuple[float, int]] = {}
+        """When each tokenizer was written, and when that was read."""
+        self._unasked: Path | None = None
+        """The directory of the model that was loaded ahead, until somebody asks for it."""
+        self._loading = trio.Lock()
+        """One load at a time: two requests for one model share it, and two models do not double the peak memory."""
+
+    async def get(self, directory: Path) -> TextSide:
+        """The text side of the model in `directory`.
+
+        Raises:
+            CorruptModel: see `TextModel.load`.
+            DeadlineExceeded: the disk did not deliver the files in time.
+        """
+        if directory == self._unasked:
+            self._unasked = None
+        return await self._loaded(directory)
+
+    async def load_ahead(self, directory: Path) -> None:
+        """Load the model in `directory` before anybody asks for it. Raises as `get` does.
+
+        It replaces the one that was loaded ahead before, if nobody has asked for that. No other model is dropped for it.
+        """
+        known = {path for path, _ in self._models}
+        if directory in known or len(known - {self._unasked}) >= KEPT:
+            return
+        for key in [key for key in self._models if key[0] == self._unasked]:
+            self._drop(key)
+        self._unasked = directory
+        await self._loaded(directory)
+
+    async def _loaded(self, directory: Path) -> TextSide:
+        try:
+            with trio.fail_after(LOAD_SECONDS):
+                looked_at, written_ns = self._looked.get(directory, (-math.inf, 0))
+                if trio.current_time() > looked_at + SAME_SECONDS:
+                    written_ns = await trio.to_thread.run_sync(tokenizer_time, directory)
+                    self._looked[directory] = trio.current_time(), written_ns
+                key = (directory, written_ns)
+                async with self._loading:
+                    if key not in self._models:
+                        load = partial(self._load, directory)
+                        self._models[key] = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+        except trio.TooSlowError:
+            raise DeadlineExceeded(
+                f"the tokenizer in {directory} was not read within {LOAD_SECONDS:.0f} s", do="check the disk"
+            ) from None
+        self._models.move_to_end(key)
+        found = self._models[key]
+        while len(self._models) > KEPT:
+            self._drop(next(iter(self._models)))
+        return found
+
+    def _drop(self, key: tuple[Path, int]) -> None:
+        del self._models[key]
+        self._looked.pop(key[0], None)
+
+
+def _load_here(directory: Path) -> TextSide:
+    from meshinfer.text.model import TextModel  # noqa: PLC0415 - takes 0.1 s, and an agent never needs it
+
+    return TextModel.load(directory)

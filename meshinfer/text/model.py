@@ -1,0 +1,361 @@
+"""The text side of a model: renders and tokenises prompts, and turns answers into text. Needs no weights.
+
+| file                                           | used for                                        |
+|------------------------------------------------|-------------------------------------------------|
+| tokenizer.json                                 | the tokenizer itself (the `tokenizers` library) |
+| tokenizer_config.json, special_tokens_map.json,| special tokens (`tokenizer_files`),             |
+| added_tokens.json                              | chat template                                   |
+| chat_template.jinja, chat_template.json        | the chat template, if it has a file of its own  |
+| config.json                                    | the longest context, end-of-sequence ids        |
+| generation_config.json                         | end-of-sequence ids, suggested sampling         |
+
+**User text never becomes a special token.** Normally a tokenizer turns the text `<|im_end|>` into that token, so a user
+could end the user turn and start a system turn. Therefore:
+
+1. The tokenizer is set to treat the texts of special tokens as plain text.
+2. Each special token gets a second, secret name of random characters, which only this object knows.
+3. Special strings in the caller's messages are broken up before the template is rendered (`chat_template.Shield`).
+4. In the rendered text, the special strings that the template wrote are replaced by their secret names, the breaks are
+   removed, and the whole text is encoded at once. If no caller wrote a special string, the ids are the usual ones.
+
+Loading takes 0.1 to 1 s, in which no other thread runs, so agents do it in another process (`text_process`). Encoding a long
+prompt takes up to seconds, so callers do that in a thread. Code that comes with a model (`trust_remote_code`) is never run.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from functools import cached_property, lru_cache, partial
+from pathlib import Path
+from typing import Any
+
+from tokenizers import AddedToken, Tokenizer
+
+from meshinfer.base.errors import NoChatTemplate
+from meshinfer.models.context import longest_context
+from meshinfer.text.channel_parts import answers_in_channels
+from meshinfer.text.chat_template import ChatTemplate, Shield, Template
+from meshinfer.text.conversation import for_template, render_adapted
+from meshinfer.text.detokeniser import TokenBytes
+from meshinfer.text.encoding import encode, refuse_too_long
+from meshinfer.text.files import read_object
+from meshinfer.text.infill import infill_form, infill_ids, stop_names
+from meshinfer.text.interface import TextSide
+from meshinfer.text.mlx_lm_files import (
+    TokenizerFacts,
+    call_parser_name,
+    function_template,
+    reasoning_markers,
+    structural_markers,
+    tokenizer_defaults,
+)
+from meshinfer.text.template_files import template_sources
+from meshinfer.text.tokenizer import load_tokenizer
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
+from meshinfer.text.tool_calls.linking import link_calls
+from meshinfer.text.tool_calls.own_formats import own_format
+from meshinfer.text.tool_calls.turns import ToolTurns, written_calls
+from meshinfer.text.word_finder import WordFinder
+from meshinfer.wire.records import MAX_BREAKER_BYTES
+
+MAX_STOP_TOKEN_IDS = 64
+"""The limit of `wire.records.OpenSession`."""
+
+_SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
+"""Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change answers at temperature 0."""
+
+_ANCHOR = "☺"
+"""Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
+
+_REASONING_MARKERS = (
+    ("<think>", "</think>"),
+    ("[THINK]", "[/THINK]"),
+    ("<seed:think>", "</seed:think>"),
+    ("<thought>", "</thought>"),
+)
+"""Reasoning markers for models that mlx-lm does not recognise. They are looked for in the template and the vocabulary."""
+
+
+class TextModel(TextSide):
+    """A model's tokenizer, chat template and stop tokens. Immutable after `load`, so several threads may use it."""
+
+    def __init__(
+        self,
+        tokenizer: Tokenizer,
+        template: Template | None,
+        named_tokens: Mapping[str, str],
+        stop_token_ids: Sequence[int],
+        max_context_tokens: int | None,
+        secret: str,
+        *,
+        tool_template: Template | None = None,
+        call_parser: str | None = None,
+        usual_sampling: Mapping[str, Any] | None = None,
+    ) -> None:
+        """`tokenizer` is modified, so it must not be used elsewhere. See `load` for the other arguments.
+
+        `tool_template` replaces `template` for conversations with tools. `call_parser` names mlx-lm's parser for the
+        model's function calls; None: it is recognised by the template and the vocabulary.
+        """
+        self.stop_token_ids = tuple(stop_token_ids)[:MAX_STOP_TOKEN_IDS]
+        vocabulary = _Vocabulary(tokenizer)
+        ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
+        self.infill_stop_ids = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS] if ends else ()
+        self._cached_breaker_bits = lru_cache(maxsize=8)(self._breaker_bits)  # a search takes up to a second
+        self.max_context_tokens = max_context_tokens
+        self.vocab_size = tokenizer.get_vocab_size()
+        self.answers_in_channels = answers_in_channels(vocabulary.__contains__)
+        self.has_chat_template = template is not None
+        self.usual_sampling = usual_sampling or {}
+        self._tokenizer = tokenizer
+        self._template = template
+        self._tool_template = tool_template or template
+        self._call_parser = call_parser
+        special = _mark_special(tokenizer, named_tokens)
+        self._special_text = {token_id: token.content for token_id, token in special.items()}
+        self._secret_names, self._real_ids = _add_secret_names(tokenizer, special, secret)
+        self._special_words = WordFinder(self._secret_names)
+        tokenizer.encode_special_tokens = True
+        self._token_bytes = TokenBytes(tokenizer, {*special, *self._real_ids, *self.stop_token_ids})
+
+    @classmethod
+    def load(
+        cls, directory: Path, *, clock: Callable[[], datetime] = datetime.now, secret: str | None = None
+    ) -> TextModel:
+        """Load the text side of the model in `directory`. This blocks: run it in a thread.
+
+        Args:
+            directory: contains at least tokenizer.json.
+            clock: for templates that print the date.
+            secret: part of the special tokens' second names; random if None.
+
+        Raises:
+            CorruptModel: a file is missing, unreadable or malformed.
+        """
+        tokenizer_config = read_object(directory / "tokenizer_config.json")
+        config = read_object(directory / "config.json")
+        tokenizer, names = load_tokenizer(directory, tokenizer_config, config)
+        defaults = tokenizer_defaults(str(config.get("model_type")))
+        generation_config = read_object(directory / "generation_config.json")
+        stops = _stop_ids(tokenizer, config, generation_config, names)
+        stops = stops or _stop_ids(tokenizer, {"eos_token_id": defaults.get("eos_token_ids")}, {}, {})
+        chat, tools = _templates(directory, tokenizer_config, defaults, partial(ChatTemplate, names=names, clock=clock))
+        secret = secrets.token_hex(16) if secret is None else secret
+        parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
+        return cls(
+            tokenizer,
+            chat,
+            names,
+            stops,
+            longest_context(config) or None,
+            secret,
+            tool_template=tools,
+            call_parser=parser,
+            usual_sampling=_usual_sampling(generation_config),
+        )
+
+    @cached_property
+    def _turns(self) -> ToolTurns:
+        assert self._template is not None
+        return ToolTurns(self._template, self.call_format)
+
+    @cached_property
+    def _turns_with_tools(self) -> ToolTurns:
+        assert self._tool_template is not None
+        return (
+            self._turns if self._tool_template is self._template else ToolTurns(self._tool_template, self.call_format)
+        )
+
+    @cached_property
+    def call_format(self) -> CallFormat:
+        template = self._tool_template
+        source = template.source if template else ""
+        parser = self._call_parser or call_parser_name(TokenizerFacts(source, _Vocabulary(self._tokenizer)))
+        if parser and (known := format_for(parser, source)):
+            return known
+        if self.answers_in_channels:
+            return HARMONY
+        return own_format(source, written_calls(template) if template else "") or COMMON_FORMAT
+
+    @cached_property
+    def reasoning_markers(self) -> tuple[str, str] | None:
+        vocabulary = _Vocabulary(self._tokenizer)
+        source = self._template.source if self._template else ""
+        named = (pair for pair in _REASONING_MARKERS if pair[1] in source or pair[1] in vocabulary)
+        return reasoning_markers(TokenizerFacts("", vocabulary)) or next(named, None)
+
+    @cached_property
+    def structural_markers(self) -> tuple[str, ...]:
+        return structural_markers(TokenizerFacts("", _Vocabulary(self._tokenizer)))
+
+    def render_chat(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+        most_tokens: int | None = None,
+        continue_last: bool = False,
+    ) -> tuple[int, ...]:
+        template = self._tool_template if tools else self._template
+        if template is None:
+            raise NoChatTemplate(
+                "this model has no chat template: it only continues texts",
+                expected="a model that was tuned for chat",
+                do="send the text to /v1/completions, or choose the model's instruct or chat variant",
+            )
+        knows_developer = "developer" in template.source
+        given = link_calls([for_template(message, knows_developer=knows_developer) for message in messages])
+        if most_tokens is not None:
+            # Before the template is rendered, which takes long as well. Templates may leave out parts of answers.
+            written = "".join(message["content"] for message in given if message.get("role") != "assistant")
+            refuse_too_long(self._tokenizer, written, most_tokens)
+        shield = Shield.over(self._secret_names, [given, tools, template_arguments])
+        turns = self._turns_with_tools if tools else self._turns
+        guarded = shield.guard(given)
+        end_of_text = 3 * shield.mark  # less occurs in guarded texts
+        if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
+            guarded[-1]["content"] += end_of_text
+        forms, shown = turns.prepare(guarded, shield.guard(tools))
+        render = partial(template.render, tools=shown, template_arguments=shield.guard(template_arguments))
+        rendered = render_adapted(render, forms).partition(end_of_text)[0]
+        renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
+        return self._encode(shield.lift(renamed), most_tokens, add_special=False)
+
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        renamed = self._special_words.replace(text, self._secret_names.__getitem__) if parse_special else text
+        return self._encode(renamed, most_tokens, add_special=add_special)
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        if most_tokens is not None:
+            refuse_too_long(self._tokenizer, prefix + suffix, most_tokens)
+        vocabulary = _Vocabulary(self._tokenizer)
+        anchor, surrounded = self.encode_answer(_ANCHOR), self.encode_text(_ANCHOR)
+        adds_space = bool(anchor) and (self._tokenizer.id_to_token(anchor[0]) or "").startswith("▁")
+
+        def encode_part(text: str, continues: bool) -> tuple[int, ...]:
+            if continues and adds_space:
+                return self.encode_answer(_ANCHOR + text)[len(anchor) :]
+            return self.encode_answer(text)
+
+        start = surrounded[: surrounded.index(anchor[0])] if anchor else surrounded[:1]
+        return start + infill_ids(infill_form(vocabulary), prefix, suffix, vocabulary.__getitem__, encode_part)
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        return self._cached_breaker_bits(breakers)
+
+    def _breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        bits = bytearray(min(self.vocab_size // 8 + 1, MAX_BREAKER_BYTES))
+        texts = [self.token_text(token_id)[0] for token_id in range(8 * len(bits))]
+        for breaker in breakers:
+            containing = [token_id for token_id, text in enumerate(texts) if breaker in text]
+            for token_id in containing or self.encode_answer(breaker)[-1:]:
+                if token_id < len(texts):
+                    bits[token_id // 8] |= 1 << token_id % 8
+        return bytes(bits)
+
+    def encode_answer(self, text: str) -> tuple[int, ...]:
+        return self._encode(text, None, add_special=False)
+
+    def _encode(self, text: str, most_tokens: int | None, *, add_special: bool) -> tuple[int, ...]:
+        if most_tokens is not None:
+            refuse_too_long(self._tokenizer, text, most_tokens)
+        ids = encode(self._tokenizer, text, add_special=add_special)
+        return tuple(self._real_ids.get(token_id, token_id) for token_id in ids)
+
+
+class _Vocabulary:
+    """The tokens of a tokenizer. Its own method for them copies up to 256 k entries."""
+
+    def __init__(self, tokenizer: Tokenizer) -> None:
+        self._tokenizer = tokenizer
+
+    def __contains__(self, token: object) -> bool:
+        return isinstance(token, str) and self._tokenizer.token_to_id(token) is not None
+
+    def __getitem__(self, token: str) -> int:
+        token_id = self._tokenizer.token_to_id(token)
+        if token_id is None:
+            raise KeyError(token)
+        return token_id
+
+
+def _templates(
+    directory: Path,
+    tokenizer_config: Mapping[str, Any],
+    defaults: Mapping[str, Any],
+    compile_template: Callable[[str], ChatTemplate],
+) -> tuple[Template | None, Template | None]:
+    """The templates for conversations without and with tools, chosen as by mlx-lm."""
+    named = function_template(tokenizer_config.get("chat_template_type"))
+    if named:
+        return named, named
+    sources = template_sources(directory, tokenizer_config)
+    chat, tools = (compile_template(source) if source else None for source in (sources.chat, sources.tools))
+    return chat or function_template(defaults.get("chat_template_type")), tools
+
+
+def _mark_special(tokenizer: Tokenizer, named_tokens: Mapping[str, str]) -> dict[int, AddedToken]:
+    """The special tokens: those flagged as special, and the added tokens that a config names.
+
+    A named token that was not added stays as it is: some models use an ordinary word as padding.
+    """
+    added = tokenizer.get_added_tokens_decoder()
+    named = [token for token in added.values() if not token.special and token.content in named_tokens.values()]
+    tokenizer.add_special_tokens(named)
+    contents = {token.content for token in named}
+    return {token_id: token for token_id, token in added.items() if token.special or token.content in contents}
+
+
+def _add_secret_names(
+    tokenizer: Tokenizer, special: Mapping[int, AddedToken], secret: str
+) -> tuple[dict[str, str], dict[int, int]]:
+    """Give each special token its secret name. Returns {its text: secret name} and {id of the secret name: its id}."""
+    names = {token_id: f"\U00100000{secret}{token_id}\U00100001" for token_id in special}
+    # Not normalised, and matched inside words too, so that they are found wherever the template wrote them. Some
+    # tokenizers miss their own special tokens there; the secret would then become a part of the prompt.
+    tokenizer.add_tokens(
+        [
+            AddedToken(names[token_id], lstrip=token.lstrip, rstrip=token.rstrip, normalized=False, special=False)
+            for token_id, token in special.items()
+        ]
+    )
+    real_ids: dict[int, int] = {}
+    for token_id, name in names.items():
+        name_id = tokenizer.token_to_id(name)
+        assert name_id is not None, "just added"
+        real_ids[name_id] = token_id
+    return {token.content: names[token_id] for token_id, token in special.items()}, real_ids
+
+
+def _stop_ids(
+    tokenizer: Tokenizer, config: Mapping[str, Any], generation_config: Mapping[str, Any], names: Mapping[str, str]
+) -> list[int]:
+    """All ids that any of the files names as the end of a sequence, without duplicates."""
+    ids: list[Any] = []
+    for source in (generation_config, config):
+        value = source.get("eos_token_id")
+        ids += value if isinstance(value, list) else [value]
+    if "eos_token" in names:
+        ids.append(tokenizer.token_to_id(names["eos_token"]))
+    texts = [str(value).removesuffix(".0") for value in ids]  # some tools write 2.0 or "2"
+    numbers = [int(text) for text in texts if text.isdecimal() and len(text) < 10]
+    return list(dict.fromkeys(numbers))
+
+
+def _usual_sampling(generation_config: Mapping[str, Any]) -> dict[str, float]:
+    """What the model's makers suggest. Values that mean nothing here are left out."""
+    if generation_config.get("do_sample") is False:  # its other values are then leftovers
+        return {}
+    usual: dict[str, float] = {}
+    for name, most in _SAMPLING_LIMITS.items():
+        value = generation_config.get(name)
+        if isinstance(value, bool) or not isinstance(value, int | float):
+            continue
+        if 0 <= value <= most and (value or name != "top_p"):
+            usual[name] = int(value) if name == "top_k" else float(value)
+    return usual

@@ -1,0 +1,178 @@
+"""The text side of a model whose prompts are tokenised in a process of their own.
+
+`tokenizers` keeps Python's interpreter lock while it reads a vocabulary: 0.1 s for 49,000 tokens, 0.6 s for 128,000. In the
+agent, nothing else would run meanwhile, so all answers would pause. Tokens become text in the agent itself, from a table of
+the vocabulary: that happens for every token, and must not wait for another process.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import queue
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+from functools import lru_cache
+from io import BufferedRWPair
+from pathlib import Path
+from typing import Any
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.long_text import STEP_CHARACTERS, pieces_of
+from meshinfer.models.engine_process import engine_options
+from meshinfer.text.files import tokenizer_time
+from meshinfer.text.interface import TextSide
+
+log = logging.getLogger(__name__)
+
+_CONNECTIONS = 8
+"""Prompts of one model that are tokenised at the same time; others wait. Long ones take up to a second."""
+
+
+class _Ended(MeshinferError):
+    """The process has ended: it was idle for long, or killed."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the process that tokenises prompts has ended",
+            do="try again; if it happens again, look whether this machine has enough memory",
+        )
+
+
+class _Pickler(pickle.Pickler):
+    """Writes values of any size, and lets other threads run at each of them."""
+
+    def __init__(self, stream: BufferedRWPair) -> None:
+        super().__init__(stream, protocol=5)
+        self.fast = True
+        """Keep no table of what was written. It stops all threads whenever it grows, for 0.1 s with a million texts."""
+
+    def persistent_id(self, obj: Any) -> tuple[str, ...] | None:
+        if not isinstance(obj, str) or len(obj) <= STEP_CHARACTERS:
+            return None
+        return tuple(pieces_of(obj))
+
+
+class PromptProcess:
+    """One process of `prompt_process`. It ends when this object is not used any more."""
+
+    def __init__(self) -> None:
+        """Start it. Raises MeshinferError if the system refuses."""
+        self._free: queue.SimpleQueue[BufferedRWPair] = queue.SimpleQueue()
+        with ExitStack() as started:
+            descriptors: list[int] = []
+            for _ in range(_CONNECTIONS):
+                ours, theirs = map(started.enter_context, socket.socketpair())
+                self._free.put(ours.makefile("rwb"))
+                descriptors.append(theirs.fileno())
+            # -P: do not import modules from the current directory.
+            command = [sys.executable, "-P", "-m", "meshinfer.text.prompt_process", *map(str, descriptors)]
+            try:
+                self._process = subprocess.Popen(command, pass_fds=descriptors, **engine_options())
+            except OSError as error:
+                raise MeshinferError(f"no process can be started to tokenise prompts: {error}") from error
+        threading.Thread(target=self._process.wait, name="end of a prompt process", daemon=True).start()
+
+    @property
+    def is_alive(self) -> bool:
+        return self._process.returncode is None  # the thread that waits for it sets this
+
+    def ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        """What the method `name` returns there. Blocks until then.
+
+        Raises:
+            _Ended: the process has ended. Or any error of the method.
+        """
+        connection = self._free.get()
+        try:
+            _Pickler(connection).dump((name, arguments, options))
+            connection.flush()
+            has_worked, answer = pickle.load(connection)  # noqa: S301 - from our own process
+        except (EOFError, OSError):
+            raise _Ended from None
+        except BaseException:
+            self._process.kill()  # it may have got half of the order
+            raise
+        finally:
+            self._free.put(connection)
+        if not has_worked:
+            raise answer
+        return answer
+
+
+class TextProcess(TextSide):
+    """The text side of the model in a directory."""
+
+    def __init__(self, directory: Path, process: PromptProcess | None = None) -> None:
+        """Load the model. This blocks: call it in a thread. `process`: one that has no model yet.
+
+        Raises:
+            CorruptModel: a file is missing, unreadable or malformed.
+        """
+        self._directory = directory
+        self._process = process or PromptProcess()
+        self._starting = threading.Lock()
+        vars(self).update(self._ask("load", directory))
+
+    def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
+        return self._ask("render_chat", *arguments, **options)
+
+    def encode_text(
+        self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
+    ) -> tuple[int, ...]:
+        return self._ask(
+            "encode_text", text, most_tokens=most_tokens, add_special=add_special, parse_special=parse_special
+        )
+
+    def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
+        return self._ask("encode_infill", prefix, suffix, most_tokens=most_tokens)
+
+    def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
+        return self._ask("breaker_bits", breakers)
+
+    def encode_answer(self, text: str) -> tuple[int, ...]:
+        return self._ask("encode_answer", text)
+
+    def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
+        """As `PromptProcess.ask`. If the process has ended, ask another one."""
+        process = self._process
+        try:
+            return process.ask(name, *arguments, **options)
+        except _Ended:
+            log.info("the process that tokenises prompts has ended, and is started again")
+        with self._starting:
+            if self._process is process:
+                started = PromptProcess()
+                started.ask("load", self._directory)
+                self._process = started
+        return self._process.ask(name, *arguments, **options)
+
+
+class TextProcesses:
+    """Loads text sides for a `TextLibrary`."""
+
+    def __init__(self) -> None:
+        self._prepared: PromptProcess | None = None
+
+    def prepare(self) -> None:
+        """Start the process for the first model, whose first answer then begins 0.2 s sooner."""
+        self._prepared = PromptProcess()
+
+    def load(self, directory: Path) -> TextSide:
+        process, self._prepared = self._prepared, None
+        return TextProcess(directory, process if process and process.is_alive else None)
+
+
+def vocabulary_difference(one: Path, other: Path) -> str:
+    """As `tokenizer_files.vocabulary_difference`, in another process."""
+    return _difference(one, other, tokenizer_time(one), tokenizer_time(other))
+
+
+@lru_cache(maxsize=16)
+def _difference(one: Path, other: Path, *written_ns: int) -> str:
+    """Cached, because the same two models are planned again and again."""
+    del written_ns
+    return PromptProcess().ask("vocabulary_difference", one, other)

@@ -1,0 +1,176 @@
+"""Builds a model's tokenizer from its files, with the same special tokens as transformers.
+
+`tokenizer.json` need not name all of them, and other files may set their flags. As in transformers, these are added:
+
+1. `added_tokens_decoder` in tokenizer_config.json. Only models without it use special_tokens_map.json and
+   added_tokens.json.
+2. Tokens that a setting names, such as `eos_token` or `image_token`. Templates read them as variables.
+3. `extra_special_tokens`, formerly `additional_special_tokens`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, cast
+
+from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.text.files import read_object, read_text
+
+_GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
+"""They take tokenizer.json as it is, and have no named tokens by default."""
+
+_LLAMA_CLASSES = ("LlamaTokenizer", "LlamaTokenizerFast")
+_TYPES_WITHOUT_LLAMA_RULES = frozenset((
+    "ernie4_5", "ernie4_5_moe", "glm", "glm4", "glm4_moe", "glm4_moe_lite", "gpt_bigcode", "granite", "granitemoe",
+    "granitemoehybrid", "internlm2", "internlm3", "jamba", "kimi_k25", "kimi_linear", "mimo_v2_flash", "minicpm3",
+    "ministral3", "mistral", "mistral3", "mixtral", "nemotron", "olmo2", "olmo3", "olmo_hybrid", "phi3", "phimoe",
+    "pixtral", "qwen2", "qwen3_5", "qwen3_5_moe", "stablelm",
+))  # fmt: skip
+"""Types of models for which transformers ignores that the tokenizer is declared as Llama's."""
+
+_FLAGS = ("lstrip", "rstrip", "single_word", "normalized", "special")
+_MARKER_CHARACTERS = frozenset("<>[]|{}")
+
+
+def load_tokenizer(
+    directory: Path, tokenizer_config: Mapping[str, Any], config: Mapping[str, Any]
+) -> tuple[Tokenizer, dict[str, str]]:
+    """The tokenizer of the model in `directory`, and its named tokens: {"eos_token": "</s>", …}.
+
+    Raises:
+        CorruptModel: a file is missing, unreadable or malformed.
+    """
+    tokenizer = _read_tokenizer(directory / "tokenizer.json")
+    padding = tokenizer.padding
+    # Some files keep the limits of a training run, which would cut or fill every prompt.
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    _apply_llama_rules(tokenizer, tokenizer_config, config)
+    settings = {**({"pad_token": padding["pad_token"]} if padding else {}), **tokenizer_config}
+    listed = settings.get("added_tokens_decoder")
+    legacy: dict[str, Any] = {}
+    if not isinstance(listed, dict):
+        settings |= read_object(directory / "special_tokens_map.json")
+        legacy = read_object(directory / "added_tokens.json")
+    named = _default_names(tokenizer, settings, config) | _named_tokens(settings)
+    extra = _extra_tokens(settings)
+    if isinstance(listed, dict):
+        added = _by_id(cast("dict[str, Any]", listed))
+    else:
+        special = {*map(_text, named.values()), *map(_text, extra)}
+        by_id = sorted((token_id, text) for text, token_id in legacy.items() if type(token_id) is int)
+        added = [AddedToken(text, special=text in special) for _, text in by_id]
+    _add_missing(tokenizer, added, named, extra)
+    return tokenizer, {name: _text(value) for name, value in named.items()}
+
+
+def vocabulary_difference(one: Path, other: Path) -> str:
+    """What tells the vocabularies of the models in two directories apart; empty if nothing does. Blocks for up to a second.
+
+    Added tokens do not count: an instruct model has more of them than its base model, and texts hardly contain any.
+
+    Raises:
+        CorruptModel: a tokenizer is missing or malformed.
+    """
+    words, others = (
+        _read_tokenizer(each / "tokenizer.json").get_vocab(with_added_tokens=False) for each in (one, other)
+    )
+    different = sorted((number, word) for word, number in words.items() if others.get(word) != number)
+    if different:
+        number, word = different[0]
+        return f"token {number} of {len(words)} is {word!r} only in the first one"
+    return f"it has {len(others)} tokens instead of {len(words)}" if len(others) != len(words) else ""
+
+
+def _read_tokenizer(path: Path) -> Tokenizer:
+    text = read_text(path)
+    if text is None:
+        raise CorruptModel(
+            f"{path.name} is missing in {path.parent}",
+            expected="a model with a fast tokenizer (code that comes with a model is not run)",
+            do="pull the model again",
+        )
+    try:
+        return Tokenizer.from_str(text)
+    except Exception as error:  # tokenizers raises bare Exception, whatever is wrong with the file
+        raise CorruptModel(f"{path} is not a tokenizer: {str(error)[:300]}", do="pull the model again") from error
+
+
+def _apply_llama_rules(tokenizer: Tokenizer, settings: Mapping[str, Any], config: Mapping[str, Any]) -> None:
+    """Where a space goes before a text, by transformers' `LlamaTokenizer`. It ignores what tokenizer.json says."""
+    model, model_type = tokenizer.model, config.get("model_type")
+    declared = settings.get("tokenizer_class") or config.get("tokenizer_class")
+    if declared not in _LLAMA_CLASSES or model_type is None or model_type in _TYPES_WITHOUT_LLAMA_RULES:
+        return
+    if not isinstance(model, models.BPE) or "ByteLevel" in f"{tokenizer.pre_tokenizer}{tokenizer.decoder}":
+        return
+    has_space = settings.get("add_prefix_space") is not False
+    scheme = ("always" if settings.get("legacy") else "first") if has_space else "never"
+    tokenizer.normalizer = None
+    tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme=scheme, split=False)
+    steps: list[Any] = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()]
+    tokenizer.decoder = decoders.Sequence([*steps, *([decoders.Strip(" ", 1, 0)] if has_space else [])])
+
+
+def _default_names(tokenizer: Tokenizer, settings: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Names for old models whose tokenizer's class implies them, such as GPT-2. Their ids are in config.json."""
+    if settings.get("tokenizer_class") in _GENERIC_CLASSES:
+        return {}
+    names: dict[str, Any] = {}
+    for name in ("bos_token", "eos_token"):
+        token_id = config.get(f"{name}_id")
+        if name not in settings and type(token_id) is int and 0 <= token_id < 2**31:
+            names[name] = tokenizer.id_to_token(token_id)
+    return {name: text for name, text in names.items() if text}
+
+
+def _named_tokens(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The tokens that a setting names: each is a string, or an object with a `content`."""
+    extra = settings.get("extra_special_tokens")
+    named = {key: value for key, value in settings.items() if key.endswith("_token")}
+    if isinstance(extra, dict):
+        named |= cast("dict[str, Any]", extra)
+    return {name: value for name, value in named.items() if _text(value)}
+
+
+def _extra_tokens(settings: Mapping[str, Any]) -> list[Any]:
+    extra = settings.get("extra_special_tokens") or settings.get("additional_special_tokens")
+    return [value for value in cast("list[Any]", extra) if _text(value)] if isinstance(extra, list) else []
+
+
+def _by_id(listed: Mapping[str, Any]) -> list[AddedToken]:
+    try:
+        pairs = sorted((int(token_id), value) for token_id, value in listed.items() if _text(value))
+    except (ValueError, TypeError) as error:
+        raise CorruptModel(
+            f"added_tokens_decoder in tokenizer_config.json is malformed: {error}", do="pull the model again"
+        ) from error
+    return [_added_token(value, special=False) for _, value in pairs]
+
+
+def _add_missing(tokenizer: Tokenizer, added: list[AddedToken], named: Mapping[str, Any], extra: list[Any]) -> None:
+    known = {token.content for token in tokenizer.get_added_tokens_decoder().values()}
+    known |= {token.content for token in added}
+    missing: dict[str, AddedToken] = {}
+    for name, value in named.items():
+        # Some models name an ordinary word as padding. As a special token, it would vanish from answers.
+        is_word = name == "pad_token" and not _MARKER_CHARACTERS.intersection(_text(value))
+        if not is_word:
+            missing.setdefault(_text(value), _added_token(value, special=True))
+    for value in extra:
+        missing.setdefault(_text(value), _added_token(value, special=True))
+    tokenizer.add_tokens([*added, *(token for text, token in missing.items() if text not in known)])
+
+
+def _added_token(value: Any, *, special: bool) -> AddedToken:
+    given = cast("dict[str, Any]", value) if isinstance(value, dict) else {}
+    flags = {name: bool(given[name]) for name in _FLAGS if given.get(name) is not None}
+    return AddedToken(_text(value), **({"special": special} | flags))
+
+
+def _text(value: Any) -> str:
+    text = cast("dict[str, Any]", value).get("content") if isinstance(value, dict) else value
+    return text if isinstance(text, str) else ""

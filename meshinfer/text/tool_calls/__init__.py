@@ -1,0 +1,1 @@
+"""Tool calls: how each model writes them, their parsers and their grammars."""

@@ -1,0 +1,192 @@
+"""How models write function calls if mlx-lm has no parser for them, and parsers for these forms. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, cast
+
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, ParameterForm
+
+
+def own_format(*texts: str) -> CallFormat | None:
+    """The format that a model uses, by its chat template and a conversation; None if it is not known here either."""
+    return next((form for sign, form in OWN_FORMATS if any(sign in text for text in texts)), None)
+
+
+def _json_list(start: str, end: str, name: str = "name", arguments: str = "arguments") -> CallFormat:
+    """A list of JSON objects, each with the name of a function and its arguments."""
+    return CallFormat(
+        parser="json_objects",
+        start=start,
+        end=end,
+        opening=f"{start}[",
+        before_name=f'{{"{name}": "',
+        after_name=f'", "{arguments}": ',
+        after_arguments="}",
+        between=", ",
+        closing=f"]{end}",
+    )
+
+
+def _dsml(block: str) -> CallFormat:
+    start, end = f"<｜DSML｜{block}>", f"</｜DSML｜{block}>"
+    return CallFormat(
+        parser="dsml",
+        start=start,
+        end=end,
+        opening=f"{start}\n",
+        before_name='<｜DSML｜invoke name="',
+        after_name='">\n',
+        after_arguments="</｜DSML｜invoke>",
+        closing=f"\n{end}",
+        # `string="false"` marks JSON, which may be a string as well.
+        parameters=ParameterForm('<｜DSML｜parameter name="', '" string="false">', "</｜DSML｜parameter>\n"),
+    )
+
+
+_DEEPSEEK = CallFormat(
+    parser="deepseek",
+    start="<｜tool▁calls▁begin｜>",
+    end="<｜tool▁calls▁end｜>",
+    opening="<｜tool▁calls▁begin｜>",
+    before_name="<｜tool▁call▁begin｜>",
+    after_name="<｜tool▁sep｜>",
+    after_arguments="<｜tool▁call▁end｜>",
+    between="",
+    closing="<｜tool▁calls▁end｜>",
+)
+_OLD_DEEPSEEK = CallFormat(
+    parser="deepseek",
+    start=_DEEPSEEK.start,
+    end=_DEEPSEEK.end,
+    opening=_DEEPSEEK.opening,
+    before_name="<｜tool▁call▁begin｜>function<｜tool▁sep｜>",
+    after_name="\n```json\n",
+    after_arguments="\n```<｜tool▁call▁end｜>",
+    closing=_DEEPSEEK.closing,
+)
+_SEED = CallFormat(
+    parser="qwen3_coder",
+    start="<seed:tool_call>",
+    end="</seed:tool_call>",
+    before_name="<seed:tool_call>\n<function=",
+    after_name=">\n",
+    after_arguments="</function>\n</seed:tool_call>",
+    parameters=ParameterForm("<parameter=", ">", "</parameter>\n", quote=""),
+)
+_APERTUS = CallFormat(
+    parser="json_objects",
+    start="<|tools_prefix|>",
+    end="<|tools_suffix|>",
+    opening="<|tools_prefix|>[",
+    before_name='{"',
+    after_name='": ',
+    after_arguments="}",
+    between=", ",
+    closing="]<|tools_suffix|>",
+)
+_LLAMA = CallFormat(
+    parser="bare_json",
+    start='{"',
+    end="}",
+    before_name='{"name": "',
+    after_name='", "parameters": ',
+    after_arguments="}",
+    is_first=True,
+)
+
+OWN_FORMATS: Sequence[tuple[str, CallFormat]] = (
+    ("<｜DSML｜function_calls>", _dsml("function_calls")),
+    ("<｜DSML｜tool_calls>", _dsml("tool_calls")),
+    ("```json' + '\\n' + tool['function']", _OLD_DEEPSEEK),
+    ("<｜tool▁calls▁begin｜>", _DEEPSEEK),
+    ("<seed:tool_call>", _SEED),
+    ("<|tools_prefix|>", _APERTUS),
+    ("<|START_ACTION|>", _json_list("<|START_ACTION|>", "<|END_ACTION|>", "tool_name", "parameters")),
+    ("<TOOLCALL>", _json_list("<TOOLCALL>", "</TOOLCALL>")),
+    ("<tool_calls>", _json_list("<tool_calls>", "</tool_calls>")),
+    ("<|tool_call|>", _json_list("<|tool_call|>", "")),
+    ("<tool_call>", COMMON_FORMAT),
+    ("ipython", _LLAMA),
+)
+"""Each with a text by which the model is recognised: DeepSeek, Seed, Apertus, Command, Nemotron, Apriel, Granite,
+Llama 3. The first match counts."""
+
+
+# --- parsers --------------------------------------------------------------------------------------
+
+
+def _json_objects(text: str, _: Any) -> list[Any]:
+    """JSON objects one after the other, in a list or not."""
+    decoder = json.JSONDecoder()
+    found: list[Any] = []
+    position = 0
+    while position < len(text):
+        if text[position] in " \n\r\t,;":
+            position += 1
+            continue
+        value, position = decoder.raw_decode(text, position)
+        found += cast("list[Any]", value) if isinstance(value, list) else [value]
+    return [_named(entry) for entry in found]
+
+
+def _named(entry: Any) -> Any:
+    """{"name": …, "arguments": …} from one of its variants."""
+    if not isinstance(entry, dict):
+        raise TypeError("a call is an object")
+    given = cast("dict[str, Any]", entry)
+    if "tool_name" in given:
+        return {"name": given["tool_name"], "arguments": given.get("parameters")}
+    if "name" not in given and len(given) == 1:
+        ((name, arguments),) = given.items()
+        if isinstance(arguments, dict):
+            return {"name": name, "arguments": arguments}
+    return given
+
+
+def _bare_json(text: str, tools: Any) -> list[Any]:
+    """An object without markers is a call only if it has a function's name and arguments."""
+    calls = _json_objects(f"{_LLAMA.start}{text}{_LLAMA.end}", tools)
+    names = {tool["function"]["name"] for tool in tools}
+    if not all(call.get("name") in names and ("parameters" in call or "arguments" in call) for call in calls):
+        raise ValueError("an answer in JSON")
+    return calls
+
+
+_DEEPSEEK_CALL = re.compile(
+    r"<｜tool▁call▁begin｜>(?:function<｜tool▁sep｜>)?\s*([^\s<]+?)\s*(?:<｜tool▁sep｜>|```json)(.*?)(?:```\s*)?<｜tool▁call▁end｜>",
+    re.DOTALL,
+)
+
+
+def _deepseek(text: str, _: Any) -> list[Any]:
+    return [{"name": name, "arguments": json.loads(arguments)} for name, arguments in _DEEPSEEK_CALL.findall(text)]
+
+
+_INVOKE = re.compile(r'<｜DSML｜invoke name="([^"]+)">(.*?)</｜DSML｜invoke>', re.DOTALL)
+_PARAMETER = re.compile(
+    r'<｜DSML｜parameter name="([^"]+)"(?: string="(true|false)")?>(.*?)</｜DSML｜parameter>', re.DOTALL
+)
+
+
+def _dsml_calls(text: str, _: Any) -> list[Any]:
+    return [
+        {
+            "name": name,
+            "arguments": {
+                key: json.loads(value) if kind == "false" else value for key, kind, value in _PARAMETER.findall(body)
+            },
+        }
+        for name, body in _INVOKE.findall(text)
+    ]
+
+
+OWN_PARSERS: Mapping[str, Callable[[str, Any], list[Any]]] = {
+    "json_objects": _json_objects,
+    "bare_json": _bare_json,
+    "deepseek": _deepseek,
+    "dsml": _dsml_calls,
+}
+"""By `CallFormat.parser`. Each gets the text between the markers and the functions, and may raise any error."""

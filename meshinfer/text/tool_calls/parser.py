@@ -1,0 +1,127 @@
+"""Reads function calls from the text between a model's markers, with mlx-lm's parsers. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, cast
+
+from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.mlx_lm_files import call_parser
+from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.tool_calls.own_formats import OWN_PARSERS
+
+Definitions = Sequence[Mapping[str, Any]]
+"""The functions of a request in OpenAI's form."""
+
+
+_CALL_ID = re.compile(r"\[CALL_ID\][^\[]*")
+
+
+_MOST_NESTED = 8
+"""How many places are tried as the beginning of a call: in some forms, its arguments may contain the same text, such as `{"`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall:
+    """A function call that the model asks for."""
+
+    name: str
+    arguments: str
+    """A JSON object, as text."""
+
+
+def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
+    """The calls in `text`, which stands between the markers of `form`. Empty if it is something else."""
+    parse = OWN_PARSERS.get(form.parser) or call_parser(form.parser)
+    if parse is None:
+        return ()
+    if form.parser == "mistral":  # it takes the id of a call for its name
+        text = _CALL_ID.sub("", text)
+    try:
+        parsed = parse(text, list(tools))
+    except Exception:  # noqa: BLE001 - the parsers raise any kind of error for text that is no call
+        return ()
+    entries = cast("list[Any]", parsed) if isinstance(parsed, list) else [parsed]
+    calls = [_call(entry, tools, has_types=form.parameters is None) for entry in entries]
+    return tuple(call for call in calls if call) if all(calls) else ()
+
+
+def calls_before_last(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCall, ...]:
+    """The calls in `text` before the last one, which is cut off. Some forms have all calls between two markers."""
+    marker, skipped = form.before_name.strip(), 0
+    if not marker:
+        marker, skipped = form.after_arguments + form.between, len(form.after_arguments)
+    last = len(text)
+    for _ in range(_MOST_NESTED):
+        last = text.rfind(marker, 0, last)
+        if last <= 0:
+            break
+        before = text[: last + skipped].rstrip().removesuffix(form.between.strip())
+        if calls := parse_calls(form, before + form.closing.removesuffix(form.end), tools):
+            return calls
+    return ()
+
+
+def is_cut(form: CallFormat, text: str) -> bool:
+    """Whether `text` ends inside a value, so that the marker after it belongs to the value."""
+    if form.parameters is not None:
+        end = form.parameters.after_value.strip()
+        return bool(end) and text.count(form.parameters.before_name) > text.count(end)
+    whole = f"{form.start}{text}{form.end}" if form.is_first else text.strip()
+    try:
+        json.loads(whole)
+    except json.JSONDecodeError as error:
+        return error.msg.startswith("Unterminated string") or (form.is_first and error.pos >= len(whole))
+    except RecursionError:
+        pass
+    return False
+
+
+def arguments_text(arguments: Any) -> str | None:
+    """Arguments as the text of a JSON object; None if they are something else."""
+    if isinstance(arguments, str):  # some models write JSON inside JSON
+        try:
+            arguments = json.loads(arguments) if arguments.strip() else {}
+        except (ValueError, RecursionError):
+            return None
+    if arguments is None:
+        arguments = {}
+    return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False)) if isinstance(arguments, dict) else None
+
+
+def _call(entry: Any, tools: Definitions, *, has_types: bool) -> ToolCall | None:
+    if not isinstance(entry, dict):
+        return None
+    found = cast("dict[str, Any]", entry)
+    name = found.get("name")
+    if not isinstance(name, str) or not name.strip():
+        return None
+    given = next((found[key] for key in ("arguments", "parameters") if key in found), None)
+    known = {tool["function"]["name"]: tool["function"] for tool in tools}
+    name = name.strip()
+    if name not in known and name.removeprefix("functions.") in known:
+        name = name.removeprefix("functions.")
+    properties = _properties(known.get(name, {}))
+    if isinstance(given, dict):
+        arguments = cast("dict[str, Any]", given)
+        if set(arguments) == {"raw"} and "raw" not in properties:  # GLM's parser did not understand the text
+            return None
+        if not has_types:
+            given = {key: _typed(value, properties.get(key)) for key, value in arguments.items()}
+    text = arguments_text(given)
+    return ToolCall(name, text) if text is not None else None
+
+
+def _properties(function: Mapping[str, Any]) -> Mapping[str, Any]:
+    parameters = function.get("parameters")
+    properties = cast("dict[str, Any]", parameters).get("properties") if isinstance(parameters, dict) else None
+    return cast("dict[str, Any]", properties) if isinstance(properties, dict) else {}
+
+
+def _typed(value: Any, schema: Any) -> Any:
+    """`value`, as text if the function declares it so: forms without types leave open whether 5 is a number."""
+    is_text = isinstance(schema, dict) and cast("dict[str, Any]", schema).get("type") == "string"
+    return json.dumps(value) if is_text and isinstance(value, (int, float)) else value

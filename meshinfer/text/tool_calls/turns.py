@@ -1,0 +1,233 @@
+"""Shows functions, calls and their results to a model in the way that its chat template allows. Pure.
+
+Templates differ in what they know. A probe conversation finds out once, for each template:
+
+| the template …              | what it gets                                                          |
+|-----------------------------|-----------------------------------------------------------------------|
+| does not show functions     | a system message that describes them, and how to call them            |
+| takes one call per message  | a message for each call, followed by its result (Llama)               |
+| wants arguments as text     | JSON text, and null for an empty content (DeepSeek)                   |
+| leaves out calls            | answers that have the calls in their text, as the model writes them   |
+| leaves out results          | results as messages of the user, too                                  |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
+from itertools import takewhile
+from typing import Any, Literal, cast
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.chat_template import Template
+from meshinfer.text.conversation import Message
+from meshinfer.text.tool_calls.formats import CallFormat
+
+_Arrange = Callable[[list[Message]], list[Message]]
+
+_DESCRIPTION = """\
+You can call functions to help the user. They are defined here:
+<tools>
+{tools}
+</tools>
+
+To call a function, write its name and its arguments in exactly this form:
+{example}
+The results come in the next message. Without a need for a function, answer as usual."""
+
+
+class ToolTurns:
+    """Prepares conversations for one chat template."""
+
+    def __init__(self, template: Template, form: CallFormat) -> None:
+        """`form`: how the model writes calls."""
+        self._template = template
+        self._form = form
+
+    def prepare(
+        self, messages: list[Message], tools: Sequence[Any] | None
+    ) -> tuple[list[list[Message]], Sequence[Any] | None]:
+        """Forms of the conversation, of which the first that the template accepts is to be used, and its functions."""
+        choices = [messages]
+        if any(message.get("role") == "tool" or message.get("tool_calls") for message in messages):
+            messages = _with_ids_of_kimi(messages) if self._form.parser == "kimi_k2" else messages
+            choices = [self._arrange(messages), self._as_text(messages)]
+        if tools and self._shows_tools == "never":
+            return [_described(each, tools, self._form) for each in choices], None
+        if tools and self._shows_tools == "in a system message":
+            choices = [_with_system_message(each) for each in choices]
+        return choices, tools
+
+    @cached_property
+    def _shows_tools(self) -> Literal["always", "in a system message", "never"]:
+        if "probe_a" in _rendered(self._template, _PROBE[:1]):
+            return "always"
+        return "in a system message" if "probe_a" in _rendered(self._template, [_NO_TEXT, *_PROBE[:1]]) else "never"
+
+    @cached_property
+    def _arrange(self) -> _Arrange:
+        expected = ["probe_1", "probe_2", "probe_3", "probe_4"]
+        choices: list[_Arrange] = [
+            _same,
+            _one_call_each,
+            _with_text_arguments,
+            self._with_calls_in_text,
+        ]
+        for arrange in choices:
+            rendered = _rendered(self._template, arrange(_PROBE))
+            if all(part in rendered for part in expected):
+                return arrange
+        return self._as_text
+
+    # --- calls and results as text --------------------------------------------------------------
+
+    def _with_calls_in_text(self, messages: list[Message]) -> list[Message]:
+        return [self._call_in_text(message) for message in messages]
+
+    def _as_text(self, messages: list[Message]) -> list[Message]:
+        return [
+            {"role": "user", "content": f"<tool_response>\n{message['content']}\n</tool_response>"}
+            if message.get("role") == "tool"
+            else self._call_in_text(message)
+            for message in messages
+        ]
+
+    def _call_in_text(self, message: Message) -> Message:
+        if not message.get("tool_calls"):
+            return message
+        functions = [call.get("function", call) for call in message["tool_calls"]]
+        calls = self._form.write((function["name"], _object(function.get("arguments"))) for function in functions)
+        plain = {key: value for key, value in message.items() if key != "tool_calls"}
+        return {**plain, "content": "\n".join(filter(None, (message.get("content"), calls)))}
+
+
+_PROBE_TOOL: Mapping[str, Any] = {
+    "type": "function",
+    "function": {
+        "name": "probe_a",
+        "description": "probe",
+        "parameters": {
+            "type": "object",
+            "properties": {"probe": {"type": "string", "description": "probe"}},
+            "required": ["probe"],
+        },
+    },
+}
+
+
+def _probe_call(name: str, value: str) -> Mapping[str, Any]:
+    # Mistral's templates want ids of nine characters, and `linked_calls` makes such.
+    return {"id": f"{name}00", "type": "function", "function": {"name": name, "arguments": {"probe": value}}}
+
+
+_PROBE: list[Message] = [
+    {"role": "user", "content": "probe"},
+    {
+        "role": "assistant",
+        "content": "",
+        "tool_calls": [_probe_call("probe_a", "probe_1"), _probe_call("probe_b", "probe_2")],
+    },
+    {"role": "tool", "tool_call_id": "probe_a00", "name": "probe_a", "content": "probe_3"},
+    {"role": "tool", "tool_call_id": "probe_b00", "name": "probe_b", "content": "probe_4"},
+]
+
+
+def _rendered(template: Template, messages: list[Message]) -> str:
+    """The prompt for `messages`; empty if the template refuses them."""
+    try:
+        return template.render(messages, tools=[_PROBE_TOOL])
+    except BadInput:
+        return ""
+
+
+def written_calls(template: Template) -> str:
+    """A conversation with calls, as the template writes it; empty if it refuses that."""
+    return _rendered(template, _PROBE)
+
+
+_NO_TEXT: Message = {"role": "system", "content": ""}
+
+
+def _with_system_message(messages: list[Message]) -> list[Message]:
+    return messages if messages and messages[0].get("role") == "system" else [_NO_TEXT, *messages]
+
+
+def _described(messages: list[Message], tools: Sequence[Any], form: CallFormat) -> list[Message]:
+    """`messages` with the functions in the first system message."""
+    lines = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
+    example = form.write([("function_name", {"argument": "value"})])
+    text = _DESCRIPTION.format(tools=lines, example=example)
+    first, *others = _with_system_message(messages)
+    return [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
+
+
+# --- arrangements ---------------------------------------------------------------------------------
+
+
+def _with_ids_of_kimi(messages: list[Message]) -> list[Message]:
+    """Kimi K2 was trained on ids such as `functions.search:0`, and reads the name of a result's function in them."""
+    ids: dict[str, str] = {}
+    out: list[Message] = []
+    for message in messages:
+        calls = message.get("tool_calls") or ()
+        for call in calls:
+            ids[call["id"]] = f"functions.{call['function']['name']}:{len(ids)}"
+        if calls:
+            out.append({**message, "tool_calls": [{**call, "id": ids[call["id"]]} for call in calls]})
+        elif message.get("role") == "tool":
+            out.append({**message, "tool_call_id": ids.get(message["tool_call_id"], message["tool_call_id"])})
+        else:
+            out.append(message)
+    return out
+
+
+def _same(messages: list[Message]) -> list[Message]:
+    return messages
+
+
+def _one_call_each(messages: list[Message]) -> list[Message]:
+    out: list[Message] = []
+    results: dict[str, Message] = {}
+    for index, message in enumerate(messages):
+        calls = message.get("tool_calls") or ()
+        if len(calls) > 1:
+            results = {result["tool_call_id"]: result for result in _results_after(messages, index)}
+            for number, call in enumerate(calls):
+                out.append({**message, "tool_calls": [call], **({"content": ""} if number else {})})
+                if call["id"] in results:
+                    out.append(results[call["id"]])
+        elif message.get("role") != "tool" or results.get(message["tool_call_id"]) is not message:
+            out.append(message)
+    return out
+
+
+def _results_after(messages: list[Message], index: int) -> Iterator[Message]:
+    return takewhile(lambda message: message.get("role") == "tool", messages[index + 1 :])
+
+
+def _with_text_arguments(messages: list[Message]) -> list[Message]:
+    return [
+        {
+            **message,
+            "content": message.get("content") or None,
+            "tool_calls": [
+                {**call, "function": {**call["function"], "arguments": _text(call["function"]["arguments"])}}
+                for call in message["tool_calls"]
+            ],
+        }
+        if message.get("tool_calls")
+        else message
+        for message in messages
+    ]
+
+
+def _text(arguments: Any) -> str:
+    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
+
+
+def _object(arguments: Any) -> Mapping[str, Any]:
+    """Arguments that the model wrote in no valid form are kept as the value of `raw`."""
+    if isinstance(arguments, Mapping):
+        return cast("Mapping[str, Any]", arguments)
+    return {"raw": arguments} if arguments else {}

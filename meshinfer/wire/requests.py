@@ -1,0 +1,91 @@
+"""The request that every protocol adapter builds, and the events that answer it. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.base.ids import ModelId, NodeId, SessionId
+from meshinfer.planning.workload import Workload
+from meshinfer.wire.records import Sampling
+
+FinishReason = Literal["stop", "length"]
+
+
+@dataclass(frozen=True, slots=True)
+class GenerateRequest:
+    """One prompt to continue. Chat templates, stop strings and tools are handled by the API above it."""
+
+    session_id: SessionId
+    model_id: ModelId
+    prompt_ids: tuple[int, ...]
+    max_new_tokens: int
+    stop_token_ids: tuple[int, ...]
+    sampling: Sampling
+    workload: Workload
+    """What to reserve if the model has to be placed for this request."""
+    deadline_seconds: float = 0.0
+    """For the whole request; after it, the request fails with `deadline_exceeded`. 0: no limit."""
+    least_context_tokens: int = 0
+    """Has no effect: an answer continues with any pool that holds its tokens. Earlier releases accept this argument."""
+    grammar: str = ""
+    """What the answer has to match, in the form of llguidance (`text.grammar.compiler`). Empty: anything."""
+    is_open_ended: bool = False
+    """`max_new_tokens` is only what fitted, not what the client asked for: for information only, since any answer
+    ends where its pool cannot grow."""
+    shares_caches: bool = True
+    """Its prompt may be answered from the caches of earlier requests."""
+    client: str = ""
+    """Names the program that asks. Programs whose requests wait for the same instance take turns."""
+    guesses: bool = True
+    """Its steps may check guessed tokens."""
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """No token yet, but the request is alive: the model is being placed or loaded, or the prompt is long."""
+
+    phase: Literal["planning", "placing", "loading", "queued", "prefill", "repairing"]
+    done: float
+    """Share of the phase, 0 to 1."""
+
+
+@dataclass(frozen=True, slots=True)
+class Generated:
+    """One token."""
+
+    index: int
+    token_id: int
+    logprob: float | None = None
+    top_logprobs: tuple[tuple[int, float], ...] = ()
+    cached_tokens: int = 0
+    """With the first token: how many tokens of the prompt did not have to be computed."""
+    node_ids: tuple[NodeId, ...] = field(default=(), compare=False)
+    """The nodes that computed it, in pipeline order."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """The last event of a request that succeeded."""
+
+    reason: FinishReason
+    node_ids: tuple[NodeId, ...]
+    """The nodes that ran it, in pipeline order."""
+
+
+GenerateEvent = Waiting | Generated | Finished
+
+
+class GenerationFailed(MeshinferError):
+    """An answer that had begun cannot continue."""
+
+    code = "generation_failed"
+
+
+class NotReady(PeerLost):
+    """The instance that a request waited for did not become ready; `reason` says why."""
+
+    def __init__(self, reason: MeshinferError) -> None:
+        self.reason = reason
+        super().__init__(reason.what, expected=reason.expected, do=reason.do)
