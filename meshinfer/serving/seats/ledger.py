@@ -53,6 +53,7 @@ from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Deletion, SeatRef
 from meshinfer.wire.runner_control import (
     ChannelLost,
+    ConnectionTaken,
     Heartbeat,
     Linked,
     LinkSample,
@@ -328,8 +329,8 @@ class SeatLedger:
                 seat.step_seconds = message.step_seconds
             case ChannelLost(_, _, other, reason):
                 return self._cut(seat, f"lost contact with seat {other}: {reason}", now)
-            case LinkSample():
-                pass  # it measures a link and does not concern the seat
+            case LinkSample() | ConnectionTaken():
+                pass  # these concern a link and the runner's process, not the seat
             case RunnerFailed():
                 what = f"{message.what}{f'; expected {message.expected}' if message.expected else ''}"
                 return self.fail(key, f"{what}. {message.do}" if message.do else what, now, message.code)
