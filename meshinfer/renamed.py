@@ -3,7 +3,8 @@
     from meshinfer.mesh.edge import Edge        # works, and gives meshinfer.mesh.link_state.LinkState
 
 `RENAMED` lists moved modules, and renamed classes and functions as `old.module:OldName`. `RENAMED_MEMBERS` lists the
-renamed arguments of functions and the renamed attributes of classes.
+renamed arguments of functions and the renamed attributes of classes. Both can lead to `meshinfer.retired`, whose
+modules are imported only when an old name is used.
 """
 
 from __future__ import annotations
@@ -242,10 +243,10 @@ RENAMED = {
     "serving.elected_planner:PLANNINGS": "serving.placement.planner_service:MAX_PLANNINGS",
     "serving.placing:PLACING_TRIES": "serving.sessions.attempts:PLACING_TRIES",
     "serving.sessions:FAILING_SECONDS": "serving.sessions.attempts:FAILING_SECONDS",
-    "serving.sessions:LESS_ROOM_SECONDS": "retired:LESS_ROOM_SECONDS",
+    "serving.sessions:LESS_ROOM_SECONDS": "retired.sessions:LESS_ROOM_SECONDS",
     "pipeline.first_stage:CHUNK_SHARE": "pipeline.chunk_size:CHUNK_SHARE",
     "pipeline.first_stage:MIN_CHUNK_TOKENS": "pipeline.chunk_size:MIN_CHUNK_TOKENS",
-    "serving.sessions.attempts:LESS_ROOM_SECONDS": "retired:LESS_ROOM_SECONDS",
+    "serving.sessions.attempts:LESS_ROOM_SECONDS": "retired.sessions:LESS_ROOM_SECONDS",
     "serving.sessions:LOOK_SECONDS": "serving.sessions.answering:SILENCE_POLL_SECONDS",
     "serving.sessions:MAX_FAILURES": "serving.sessions.attempts:MAX_FAILURES",
     "serving.sessions:NO_ROOM_SECONDS": "serving.sessions.attempts:NO_ROOM_SECONDS",
@@ -277,7 +278,7 @@ RENAMED = {
     "base.beats:sleep_to_beat": "base.ticks:sleep_to_tick",
     "base.looking:until": "base.polling:wait_until",
     "engine.blas:cache_directory": "engine.cpu.build:cache_directory",
-    "engine.blas:use_openblas": "retired:use_openblas",
+    "engine.blas:use_openblas": "retired.cpu_kernels:use_openblas",
     "engine.keeping:KEPT_SECONDS": "engine.session_caches:HOLD_SECONDS",
     "engine.keeping:Keeper": "engine.session_caches:SessionTable",
     "engine.loader:Progress": "engine.loader:LoadObserver",
@@ -288,7 +289,7 @@ RENAMED = {
     "engine.sampling:draw_key": "engine.sampling:random_key",
     "engine.sampling:draw_tokens": "engine.sampling:sample_tokens",
     "engine.sampling:remembers": "engine.sampling:needs_history",
-    "engine.unpacking": "retired",
+    "engine.unpacking": "retired.cpu_kernels",
     "mesh.changes:Changes": "mesh.change_signal:ChangeSignal",
     "mesh.discovery:RESOLVE_MILLISECONDS": "mesh.responder:RESOLVE_MILLISECONDS",
     "mesh.discovery:SERVICE": "mesh.responder:SERVICE",
@@ -322,15 +323,15 @@ RENAMED = {
     "planning.choice:Choice": "planning.placement_search:Pipeline",
     "planning.cost:Prediction": "planning.cost:PlacementTimes",
     "planning.cost:Stage": "planning.cost:StageSpeed",
-    "planning.explain:build_runs_only": "retired:build_runs_only",
-    "planning.explain:grouped": "retired:grouped",
+    "planning.explain:build_runs_only": "retired.planning:build_runs_only",
+    "planning.explain:grouped": "retired.planning:grouped",
     "planning.fill:Fill": "planning.cost_estimate:CostEstimator",
     "planning.fill:Filled": "planning.cost_estimate:CostEstimate",
     "planning.holders:Candidate": "planning.stage_hosts:NodeTraits",
     "planning.holders:Holder": "planning.stage_hosts:StageHost",
     "planning.holders:Holders": "planning.stage_hosts:StageHosts",
     "planning.holders:best_ring": "planning.stage_hosts:rank_order",
-    "planning.hops:cycle_hops": "retired:cycle_hops",
+    "planning.hops:cycle_hops": "retired.planning:cycle_hops",
     "planning.hops:hop_nanoseconds": "planning.pipelines:hop_nanoseconds",
     "planning.holders:slowest_of_ring": "planning.stage_hosts:slowest_between",
     "planning.memory:Room": "planning.memory:NodeCapacity",
@@ -348,6 +349,13 @@ RENAMED = {
     "planning.rows:NEVER": "planning.rows:IMPOSSIBLE",
     "planning.terms:Terms": "planning.objective:ObjectiveTerms",
     "planning.terms:way": "planning.objective:slowest_link_pair",
+    "retired:LESS_ROOM_SECONDS": "retired.sessions:LESS_ROOM_SECONDS",
+    "retired:UNPACK_FROM_ROWS": "retired.cpu_kernels:UNPACK_FROM_ROWS",
+    "retired:build_runs_only": "retired.planning:build_runs_only",
+    "retired:cycle_hops": "retired.planning:cycle_hops",
+    "retired:grouped": "retired.planning:grouped",
+    "retired:unpack_for_many_rows": "retired.cpu_kernels:unpack_for_many_rows",
+    "retired:use_openblas": "retired.cpu_kernels:use_openblas",
     "serving.acquaintance:Acquaintance": "serving.placement.unseen_nodes:UnseenNodes",
     "serving.blocked_ways:MAX_WAYS": "serving.seats.blocked_paths:MAX_PATHS",
     "serving.blocked_ways:BlockedWays": "serving.seats.blocked_paths:BlockedPaths",
@@ -555,7 +563,12 @@ RENAMED_MEMBERS = {
         "watch": "mesh.changes",
     },
 }
-"""A function, method or class of today, below `meshinfer`, with old name: new name of its arguments or attributes."""
+"""A function, method or class of today, below `meshinfer`, with old name: new name of its arguments or attributes.
+
+In place of a new name, `retired.topic:name` names retired code. For a class, it is the member itself: a function that
+takes `self`, a property or a constant. For a function or method, it is a function that takes over each call with that
+keyword argument. The constructor counts as the method `Class.__init__`.
+"""
 
 _PACKAGE = f"{__package__}."
 _OLD_MODULES = {name.partition(":")[0] for name in RENAMED}
@@ -579,10 +592,13 @@ def accept_old_members(module: ModuleType) -> None:
                 setattr(owner, last, _with_old_arguments(member, new_names))
                 continue
             constructor = "__new__" if issubclass(member, tuple) else "__init__"  # a NamedTuple has no __init__
-            setattr(member, constructor, _with_old_arguments(getattr(member, constructor), new_names))
+            if renamed := {old: new for old, new in new_names.items() if ":" not in new}:
+                setattr(member, constructor, _with_old_arguments(getattr(member, constructor), renamed))
             attributes = {*dir(member), *inspect.get_annotations(member)}
             for old, new in new_names.items():
-                if new.partition(".")[0] in attributes:  # others are only arguments of the constructor
+                if ":" in new:
+                    setattr(member, old, _RetiredMember(member, old, new))
+                elif new.partition(".")[0] in attributes:  # others are only arguments of the constructor
                     setattr(member, old, property(attrgetter(new)))
 
 
@@ -593,10 +609,40 @@ def _with_old_arguments(function: Any, new_names: dict[str, str]) -> Any:
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
         if named and not new_names.keys().isdisjoint(named):
+            for name in named:
+                if ":" in new_names.get(name, ""):
+                    return _load(new_names[name])(*args, **named)
             named = {new_names.get(name, name): value for name, value in named.items()}
         return function(*args, **named)
 
     return call
+
+
+def _load(target: str) -> Any:
+    module, _, name = target.partition(":")
+    return getattr(import_module(_PACKAGE + module), name)
+
+
+class _RetiredMember:
+    """Stands in a class for a retired member, and replaces itself with that member when it is first used."""
+
+    def __init__(self, owner: type, name: str, target: str) -> None:
+        self._owner = owner
+        self._name = name
+        self._target = target
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        member = self._attach()
+        return member.__get__(instance, owner) if hasattr(member, "__get__") else member
+
+    def __set__(self, instance: object, value: object) -> None:
+        self._attach()
+        setattr(instance, self._name, value)
+
+    def _attach(self) -> Any:
+        member = _load(self._target)
+        setattr(self._owner, self._name, member)
+        return member
 
 
 def resolve(module: str, name: str) -> Any:

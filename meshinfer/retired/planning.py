@@ -1,4 +1,4 @@
-"""Names of earlier releases that nothing uses any more. `renamed` finds them here, so old programs still run."""
+"""Retired parts of the planner."""
 
 from __future__ import annotations
 
@@ -7,20 +7,6 @@ from collections.abc import Sequence
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.topology.placement import DIRECT
-
-UNPACK_FROM_ROWS = 4
-LESS_ROOM_SECONDS = 6.0
-
-
-def use_openblas() -> str:
-    """Load the CPU kernels, which also provide BLAS. Returns a sentence that says what is used."""
-    from meshinfer.engine.mlx.cpu.library import use_kernels  # noqa: PLC0415 - needed only here
-
-    return use_kernels(build=True).told
-
-
-def unpack_for_many_rows(model: object) -> None:
-    """Do nothing: the CPU kernels multiply packed weights as they are."""
 
 
 def build_runs_only(strategy: str, channel: str) -> str:

@@ -1,0 +1,16 @@
+"""What computed on CPUs before the kernels in `engine.mlx.cpu`."""
+
+from __future__ import annotations
+
+UNPACK_FROM_ROWS = 4
+
+
+def use_openblas() -> str:
+    """Load the CPU kernels, which also provide BLAS. Returns a sentence that says what is used."""
+    from meshinfer.engine.mlx.cpu.library import use_kernels  # noqa: PLC0415 - needed only here
+
+    return use_kernels(build=True).told
+
+
+def unpack_for_many_rows(model: object) -> None:
+    """Do nothing: the CPU kernels multiply packed weights as they are."""

@@ -1,0 +1,3 @@
+"""Retired parts of `serving.sessions`."""
+
+LESS_ROOM_SECONDS = 6.0
