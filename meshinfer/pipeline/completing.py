@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from meshinfer.engine.session_caches import HOLD_SECONDS
+from meshinfer.pipeline.prefix_cache import HOLD_SECONDS
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind
 
 MOST_SEQUENCES = 4

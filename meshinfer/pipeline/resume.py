@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.batching import CacheHandle
+from meshinfer.pipeline.batching import CacheHandle
 from meshinfer.wire.steps import Kept, Part
 
 

@@ -8,14 +8,14 @@
 **Order.** Sessions are admitted first come, first served. After a repair they all reconnect at once, in any order, so
 sessions that already produced tokens go first: their clients have read part of the answer. If no place is free, such a
 session preempts one that has produced no token yet, which then waits again. For a few seconds after a repair, new
-sessions also leave places free for interrupted ones (`engine.session_caches.HOLD_SECONDS`).
+sessions also leave places free for interrupted ones (`pipeline.prefix_cache.HOLD_SECONDS`).
 The queue is in `pipeline.waiting_sessions`.
 
 **One KV pool.** A session also waits until it fits into the pool (`planning.kv_pool`). Before a step that would overfill
 the pool, micro-batches give up their padding; then the youngest session is preempted. Its KV cache joins the prefix cache,
 and it is resumed with the tokens that it has, as after a repair. Its origin only sees a pause.
 
-**Steps.** `engine.batching` spreads the sessions over micro-batches, and `pipeline.fair_share` decides whose forward pass
+**Steps.** `pipeline.batching` spreads the sessions over micro-batches, and `pipeline.fair_share` decides whose forward pass
 is next. Each becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in
 flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
 
@@ -39,15 +39,15 @@ import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.batching import Forward, MicroBatches
 from meshinfer.engine.mlx.stepping import Stepper
-from meshinfer.engine.session_caches import LEAST_SHARED_TOKENS
+from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.completing import MOST_SEQUENCES, Completion, NoOrigin
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
+from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS
 from meshinfer.pipeline.resume import ResumedSession, plan_resuming
 from meshinfer.pipeline.speculative import Drafting
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions

@@ -11,11 +11,11 @@ calls. Everything from other threads arrives through the mailbox.
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
 of a step, all ranks add up their results (`pipeline.all_reduce`); at its end, only the first rank sends something.
 
-The steps of a pipeline can pass over MLX's ring instead of these channels (`pipeline.ring_hop`).
+The steps of a pipeline can pass over MLX's ring instead of these channels (`engine.mlx.ring_hop`).
 
 If a channel between seats breaks, the instance ends: every session and the agent are told, the other seats' channels
 are closed so that the whole pipeline notices, and caches are freed except those of sessions that may be opened again
-(`engine.session_caches`). The process stays: its agent either stops it or lets the loaded layers serve a seat of the next
+(`pipeline.prefix_cache`). The process stays: its agent either stops it or lets the loaded layers serve a seat of the next
 epoch.
 """
 
@@ -32,7 +32,9 @@ from typing import Any
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.engine.mlx.activations import encode_activations
+from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
 from meshinfer.engine.mlx.memory import read_memory
+from meshinfer.engine.mlx.ring_hop import RingHop
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
@@ -42,8 +44,6 @@ from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
-from meshinfer.pipeline.mlx_all_reduce import MlxSums, open_mlx_sums
-from meshinfer.pipeline.ring_hop import RingHop
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.seat_channels import is_ring_pipeline, seat_channels

@@ -21,9 +21,9 @@ import platformdirs
 from tokenizers import Tokenizer
 
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.engine.prompt_lookup import PromptLookup
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = "smollm2-135m"

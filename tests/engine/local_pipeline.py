@@ -11,11 +11,11 @@ from mlx import nn
 from mlx_lm.generate import BatchGenerator
 from tiny_models import VOCABULARY, make_model
 
-from meshinfer.engine.batching import Batcher, Forward
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
+from meshinfer.pipeline.batching import Batcher, Forward
 from meshinfer.wire.steps import StepControl
 
 EARLY = ([5, 6, 7], list(range(1, 24)), [90], list(range(40, 10, -1)))

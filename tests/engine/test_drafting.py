@@ -14,9 +14,9 @@ from tiny_models import VOCABULARY, make_model
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.engine.prompt_lookup import PromptLookup
 from meshinfer.pipeline import speculative as drafting
 from meshinfer.pipeline.draft_length import LEAST_MEASURED, MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 
 GREEDY = Sampling(seed=0, temperature=0)

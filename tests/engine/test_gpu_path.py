@@ -24,9 +24,9 @@ from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.engine.prompt_lookup import PromptLookup
-from meshinfer.engine.session_caches import SessionTable
 from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.pipeline.prefix_cache import SessionTable
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import CancelSession, OpenSession, Sampling, SessionFailed
 from meshinfer.wire.steps import CacheOperation, StepControl
 

@@ -9,7 +9,7 @@ from resume_kit import FragilePipeline, Loss, wanted
 from test_micro_batches import StaggeredPipeline
 from tiny_models import VOCABULARY
 
-from meshinfer.engine.prompt_lookup import LOOKED_UP_TOKENS, MOST_GUESSED, PromptLookup
+from meshinfer.pipeline.prompt_lookup import LOOKED_UP_TOKENS, MOST_GUESSED, PromptLookup
 from meshinfer.pipeline.step_timeout import StepTimeout
 from meshinfer.wire.records import OpenSession, Sampling
 

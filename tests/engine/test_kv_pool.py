@@ -11,7 +11,7 @@ from resume_kit import FragilePipeline, Loss, Origin, wanted
 from test_micro_batches import StaggeredPipeline
 from test_prompt_cache import GREEDY, PENALISED, prompt
 
-from meshinfer.engine.batching import MOST_PADDING_TOKENS, MicroBatches
+from meshinfer.pipeline.batching import MOST_PADDING_TOKENS, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import reported
 from meshinfer.pipeline.scheduler import max_step_tokens

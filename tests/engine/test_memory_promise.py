@@ -11,11 +11,11 @@ from pipeline_kit import GREEDY, write_tiny_llama
 from resume_kit import INSTANCE, Origin, wanted
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.batching import Batcher, Forward
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.pipeline.batching import Batcher, Forward
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens

@@ -15,8 +15,8 @@ from test_resume import GREEDY, SESSIONS, without_loss
 from timed_pipeline import LARGE_MODEL, SMALL_MODEL, TimedPipeline, longest_wait, tokens_per_second
 from tiny_models import VOCABULARY
 
-from meshinfer.engine.batching import Forward, MicroBatches
 from meshinfer.engine.mlx.stepping import as_tensors
+from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage

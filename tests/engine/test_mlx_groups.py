@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshinfer.pipeline import mlx_all_reduce as mlx_sums
+from meshinfer.engine.mlx import all_reduce as mlx_sums
 from meshinfer.topology.placement import JACCL
 
 RANKS = 3

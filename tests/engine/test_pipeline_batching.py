@@ -1,4 +1,4 @@
-"""`engine.batching` and `engine.mlx.stepping`: tokens equal those of mlx-lm, and invalid steps are refused."""
+"""`pipeline.batching` and `engine.mlx.stepping`: tokens equal those of mlx-lm, and invalid steps are refused."""
 
 from __future__ import annotations
 

@@ -14,9 +14,9 @@ from resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, Origin, want
 from tiny_models import VOCABULARY
 
 from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.engine.session_caches import shared_length
 from meshinfer.pipeline import completing
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.wire.records import OpenSession, Sampling
 
 GREEDY = Sampling(seed=0, temperature=0)

@@ -15,7 +15,7 @@ from resume_kit import FragilePipeline, Loss, wanted
 
 from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.engine.mlx.sampling_filters import weigh, with_dry_penalty
-from meshinfer.engine.prompt_lookup import PromptLookup
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
 
 

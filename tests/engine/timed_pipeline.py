@@ -18,9 +18,9 @@ from typing import Any, cast
 from unittest.mock import patch
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
-from meshinfer.engine.session_caches import SessionTable
 from meshinfer.pipeline import scheduler as first_stage
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.prefix_cache import SessionTable
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, Sampling

@@ -21,7 +21,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SampleInput, SubmittedSamples, needs_history, sample_tokens
-from meshinfer.engine.session_caches import shared_length
+from meshinfer.pipeline.prefix_cache import shared_length
 
 
 class DraftModel:

@@ -34,7 +34,7 @@ from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.replay_log import ReplayLog, StepOutputs
 from meshinfer.engine.mlx.structure import ArraySpec
-from meshinfer.engine.session_caches import LEAST_SHARED_TOKENS, SessionTable, Trace
+from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS, SessionTable, Trace
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import Kept, Part, StepControl

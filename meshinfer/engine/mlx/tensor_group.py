@@ -3,7 +3,7 @@
 mlx-lm's models know how to divide themselves: `model.shard(group)` keeps this rank's part of each matrix, and the layers
 then add up the results of all ranks, twice per layer. They call `mx.distributed` for that, whose groups are fixed for the
 life of a process and wait without a deadline. So a `TensorGroup` takes the place of MLX's group, and its `exchange` is
-provided by the runner. If the placement asks for it, MLX's own group adds up all the same (`pipeline.mlx_all_reduce`).
+provided by the runner. If the placement asks for it, MLX's own group adds up all the same (`engine.mlx.all_reduce`).
 
 Every rank adds the results in the order of the ranks. So all of them have the same bits afterwards, and choose the same
 experts. MLX's groups have this property, too: in a ring, each element is added up along one way and then passed on.

@@ -14,10 +14,10 @@ import struct
 import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.mlx.all_reduce import MlxSums
 from meshinfer.engine.mlx.buffers import from_bytes, to_bytes
 from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.mlx_all_reduce import MlxSums
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, encode_frame
 
 _SIZE = struct.Struct(">Q")

@@ -13,7 +13,7 @@ All rows of a micro-batch are padded to its longest, which costs memory and time
 in separate micro-batches, also beyond the wanted number, and padding only takes memory that no session needs.
 
 A micro-batch of one session may also contain guesses of the tokens after the next one, from its own text
-(`engine.prompt_lookup`) or from a draft model. The last stage confirms them as far as they are right, and the others are cut
+(`pipeline.prompt_lookup`) or from a draft model. The last stage confirms them as far as they are right, and the others are cut
 off the caches again.
 
 The caches exist on every stage. Operations on them are logged here, and the log travels with the next step
@@ -31,7 +31,7 @@ from typing import Literal
 
 import mlx.core as mx
 
-from meshinfer.engine.prompt_lookup import PromptLookup
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.steps import CacheOperation
 
 MOST_PADDING_TOKENS = 2048
