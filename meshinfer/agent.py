@@ -14,7 +14,6 @@ import logging
 import os
 import pickle
 import random
-import signal
 import socket
 import sys
 from collections.abc import Callable, Collection
@@ -29,9 +28,7 @@ from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.auth import is_loopback
 from meshinfer.api.backend import MemberEntry
 from meshinfer.api.serving_backend import ServingBackend
-from meshinfer.base.allocator import map_large_blocks
 from meshinfer.base.errors import MeshinferError, only_error_in
-from meshinfer.base.files import raise_open_files_limit
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
@@ -46,8 +43,6 @@ from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions
-from meshinfer.serving.machine.awake import stay_awake
-from meshinfer.serving.machine.battery import until_low
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
@@ -76,6 +71,10 @@ from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
+from meshinfer.system.files import raise_open_files_limit
+from meshinfer.system.memory import map_large_blocks
+from meshinfer.system.power import stay_awake, until_low
+from meshinfer.system.signals import on_terminate
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.text_process import TextProcesses
 from meshinfer.topology.card import HeldModel, HeldPart, NodeCard
@@ -557,7 +556,7 @@ def main() -> None:
             nursery.start_soon(leave_with_stdin, nursery.cancel_scope)
             token = trio.lowlevel.current_trio_token()
             # A service manager sends this to all processes of the service.
-            signal.signal(signal.SIGTERM, lambda _number, _frame: token.run_sync_soon(nursery.cancel_scope.cancel))
+            on_terminate(lambda: token.run_sync_soon(nursery.cancel_scope.cancel))
             await run_agent(settings, lambda _step: None, lambda _started: None, further=further)
             nursery.cancel_scope.cancel()
 

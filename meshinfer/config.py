@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -11,10 +10,11 @@ from typing import Literal
 import platformdirs
 
 from meshinfer.base.ids import ModelId
+from meshinfer.system.host import is_linux
 
 PROBE_BYTES_PER_HOUR = 512 * 1024**2
 
-RUNNER_OVERHEAD_BYTES = (85 if sys.platform.startswith("linux") else 192) * 1024**2
+RUNNER_OVERHEAD_BYTES = (85 if is_linux() else 192) * 1024**2
 """80 to 95 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so this is an upper limit there."""
 CUDA_RUNNER_OVERHEAD_BYTES = 512 * 1024**2
 """The default on a discrete GPU: an estimate for a process's CUDA context, kernels and workspaces."""

@@ -50,6 +50,7 @@ from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.serving.machine.other_programs import wait_for_calm
+from meshinfer.system.priority import lower_priority
 from meshinfer.wire.runner_control import (
     AgentMessage,
     ConnectionTaken,
@@ -419,7 +420,7 @@ def _reference(directory: Path, question: Path) -> str:
 
 def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:
     # Other programs on this machine go first. The priority stays low, since the process ends after this job.
-    os.nice(10)
+    lower_priority(10)
     named = [kind for kind in kinds.split(",") if kind]
     given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
     if len(given) != len(named):

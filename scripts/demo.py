@@ -45,7 +45,6 @@ from rich.table import Table
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.base.nvidia import cuda_build
 from meshinfer.base.units import MIB, format_bytes, format_seconds
 from meshinfer.cli.agent_client import delete, get, post
 from meshinfer.cli.chat import Answer, Dials, Page, ask_model
@@ -58,6 +57,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.system.nvidia import cuda_build
 from meshinfer.testing import agent_process
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent
 from meshinfer.topology.card import HeldModel, NodeCard

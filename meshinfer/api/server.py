@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-import sys
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -45,6 +44,7 @@ from hypercorn.utils import parse_socket_addr
 from starlette.types import ASGIApp
 
 from meshinfer.api.turns import Turns
+from meshinfer.system.sockets import set_send_timeout
 
 _log = logging.getLogger("meshinfer.http")
 
@@ -61,7 +61,6 @@ HANDLING_SECONDS = 0.5
 MAX_HEADERS = 1024
 """Limit for an HTTP/1.1 request. This many pause the event loop of a slow machine for 20 ms. Other servers allow about 100."""
 _PIECE_BYTES = 16 * 1024
-_CONNECTION_DROP_TIME = 0x80  # macOS's name for it, from <netinet/tcp.h>; Python has none
 
 
 class PatientStream(trio.abc.HalfCloseableStream):
@@ -276,7 +275,4 @@ def _set_tcp_timeout(stream: trio.SocketStream, patience_seconds: float) -> None
     so the time limit for writes would not notice.
     """
     with suppress(OSError):  # the client may have disconnected already
-        if sys.platform == "linux":
-            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, max(1, round(patience_seconds * 1000)))
-        elif sys.platform == "darwin":
-            stream.setsockopt(socket.IPPROTO_TCP, _CONNECTION_DROP_TIME, max(1, round(patience_seconds)))
+        set_send_timeout(stream.setsockopt, patience_seconds)

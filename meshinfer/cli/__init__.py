@@ -15,13 +15,12 @@ results, so that `--json` can be piped.
 
 from __future__ import annotations
 
-import signal
 import sys
 
-from meshinfer.base.files import raise_open_files_limit
 from meshinfer.cli.app import app
-from meshinfer.cli.interrupts import repeat_lost_interrupts
 from meshinfer.cli.terminal import use_any_encoding
+from meshinfer.system.files import raise_open_files_limit
+from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, repeat_lost_interrupts
 
 
 def main() -> None:
@@ -32,4 +31,4 @@ def main() -> None:
     try:
         app(prog_name="meshinfer")
     except KeyboardInterrupt:  # outside of a command, for example while the program ends
-        sys.exit(128 + signal.SIGINT)
+        sys.exit(INTERRUPTED_EXIT_CODE)

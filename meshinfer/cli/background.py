@@ -27,6 +27,7 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import is_answering
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.system.host import is_macos
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
 
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
@@ -73,7 +74,7 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
 
 def _has_lost_the_lan(home: Path, url: str) -> bool:
     """Whether an idle background agent would get the local network by a restart from this terminal."""
-    if sys.platform != "darwin" or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
+    if not is_macos() or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
         return False
     from meshinfer.mesh.lan_access import refused_multicast
     from meshinfer.transport.addresses import lan_interfaces

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import sys
-import termios
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
 from itertools import islice
@@ -20,7 +19,8 @@ from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.output import create_output
 from prompt_toolkit.shortcuts import CompleteStyle
 
-from meshinfer.base.files import write_atomically
+from meshinfer.system.files import write_atomically
+from meshinfer.system.terminal import without_echo
 
 QUOTES = '"""'
 HISTORY_ENTRIES = 1000
@@ -110,17 +110,13 @@ class LineEditor:
     @contextmanager
     def holding_terminal(self) -> Generator[None]:
         """Keep what is typed or pasted during an answer for the next prompt: not echoed, not cut, and marked as a paste."""
-        terminal = sys.stdin.fileno()
-        usual, quiet = termios.tcgetattr(terminal), termios.tcgetattr(terminal)
-        quiet[3] &= ~(termios.ECHO | termios.ICANON)
-        termios.tcsetattr(terminal, termios.TCSANOW, quiet)
-        try:
-            yield
-        finally:
-            with suppress(OSError, termios.error):  # the terminal may be closed
-                self._output.disable_bracketed_paste()
-                self._output.flush()
-                termios.tcsetattr(terminal, termios.TCSANOW, usual)
+        with without_echo(sys.stdin.fileno()):
+            try:
+                yield
+            finally:
+                with suppress(OSError):  # the terminal may be closed
+                    self._output.disable_bracketed_paste()
+                    self._output.flush()
 
 
 def _keys() -> KeyBindings:

@@ -12,7 +12,6 @@ within SILENT_SECONDS. After `-` it may take any time.
 from __future__ import annotations
 
 import os
-import select
 import stat
 import sys
 from collections.abc import Sequence
@@ -20,6 +19,7 @@ from collections.abc import Sequence
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.terminal import err
+from meshinfer.system.terminal import has_input
 
 SILENT_SECONDS = 10.0
 _STDIN = "-"
@@ -61,7 +61,7 @@ def _brings_text() -> bool:
         return os.lseek(number, 0, os.SEEK_CUR) == 0
     if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):  # a terminal or /dev/null
         return False
-    ready, _, _ = select.select([number], [], [], SILENT_SECONDS)
+    ready = has_input(number, SILENT_SECONDS)
     if not ready:
         err.print(
             f"Standard input was silent for {SILENT_SECONDS:.0f} s: asking without it. "

@@ -21,6 +21,7 @@ from meshinfer.cli.plain_help import App
 from meshinfer.cli.service_files import LABEL, STOP_SECONDS, carried, launchd_agent, systemd_unit
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
+from meshinfer.system.host import is_macos, user_id
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -113,7 +114,7 @@ class _Launchd(_Manager):
         self._log = Path.home() / "Library" / "Logs" / f"{LABEL}.log"
         self.log = f"tail -f {self._log}"
         self._log_end = ("tail", "-n", "4", str(self._log))
-        self._domain = f"gui/{os.getuid()}"
+        self._domain = f"gui/{user_id()}"
 
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes:
         return launchd_agent(command, environment, self._log)
@@ -144,7 +145,7 @@ class _Launchd(_Manager):
 
 
 def _manager() -> _Manager:
-    return _Launchd() if sys.platform == "darwin" else _Systemd()
+    return _Launchd() if is_macos() else _Systemd()
 
 
 def _run(*command: str) -> None:
@@ -199,7 +200,7 @@ def install(
     else:
         err.print("The agent runs, and starts at each login.")
     out.print(url, soft_wrap=True)
-    if sys.platform != "darwin":
+    if not is_macos():
         err.print("To start it without a login, when the machine starts: `loginctl enable-linger`", soft_wrap=True)
 
 

@@ -201,7 +201,7 @@ def _number(field: str, kind: Any, text: str) -> float:
     low, high = _RANGES.get(field, (0, math.inf))
     try:
         if field == "memory_limit_bytes":
-            from meshinfer.serving.machine.available_memory import total_bytes
+            from meshinfer.system.memory import total_bytes
 
             value = parse_memory(text, total_bytes())
         elif "_bytes" in field:
@@ -237,7 +237,7 @@ def _item_parser(field: str) -> Callable[[str], str]:
 
 
 def _gpu(text: str) -> str:
-    from meshinfer.base.nvidia import CPU, is_gpu_name
+    from meshinfer.system.nvidia import CPU, is_gpu_name
 
     name = CPU if text.lower() in {CPU, "cpu", "-1"} else text
     if not is_gpu_name(name):

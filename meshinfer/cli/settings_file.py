@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
-from meshinfer.base.files import write_atomically
 from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, share_settings, shown_name
 from meshinfer.config import Settings, default_home
+from meshinfer.system.files import write_atomically
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument

@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import queue
-import signal
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -45,6 +44,7 @@ from meshinfer.cli.settings import memory_shortage, with_values
 from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.config import Settings
+from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals
 
 if TYPE_CHECKING:
     import trio
@@ -439,7 +439,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
         trio.run(run)
     except BaseExceptionGroup as group:
         if group.subgroup(KeyboardInterrupt):  # a second Ctrl-C needs no message
-            raise typer.Exit(128 + signal.SIGINT) from None
+            raise typer.Exit(INTERRUPTED_EXIT_CODE) from None
         raise (only_error_in(group) or group) from group
     finally:
         faulthandler.cancel_dump_traceback_later()
@@ -447,23 +447,13 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
 
 async def _cancel_on_signal(scope: trio.CancelScope) -> None:
     """Cancel the agent at the first signal. After that, Ctrl-C ends the process at once."""
-    import trio
 
-    ending = [signal.SIGINT, signal.SIGTERM]
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # ignored, as under `nohup`
-        ending.append(signal.SIGHUP)
-    try:
-        with trio.open_signal_receiver(*ending) as signals:
-            async for _ in signals:
-                with suppress(OSError):  # the terminal may be closed
-                    err.print("leaving …", style="dim")
-                _leave(scope)
-    finally:
-        # Repeated SIGTERM (a second `meshinfer leave`) and SIGHUP (a closed terminal) have no further effect.
-        for number in ending:
-            signal.signal(number, lambda _number, _frame: None)
-        # Not an exception, because a library in which it is raised might catch it.
-        signal.signal(signal.SIGINT, lambda number, _: os._exit(128 + number))
+    def leave() -> None:
+        with suppress(OSError):  # the terminal may be closed
+            err.print("leaving …", style="dim")
+        _leave(scope)
+
+    await handle_ending_signals(leave)
 
 
 async def _cancel_at_end_of_stdin(scope: trio.CancelScope) -> None:

@@ -27,11 +27,11 @@ from functools import partial
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.base.suspension import suspended_seconds
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
 from meshinfer.mesh.discovery_schedule import DiscoverySchedule
 from meshinfer.mesh.responder import Announced, Responder, can_be_used, why_unheard
+from meshinfer.system.power import suspended_seconds
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,6 @@ import ipaddress
 import logging
 import os
 import socket
-import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -24,6 +23,7 @@ import trio
 
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import ip_of
+from meshinfer.system.host import system_name
 from meshinfer.transport.addresses import lan_interfaces, parse_address, vpn_interfaces
 
 log = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ def on_lan(addresses: Iterable[str], interfaces: Sequence[ipaddress.IPv4Interfac
     ]
 
 
-async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = sys.platform) -> bool:
+async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = system_name()) -> bool:
     """Whether the system refuses the LAN, by the addresses of `peers` in it and by the `multicast` that it refuses."""
     if platform == "darwin" or not peers:  # macOS also refuses datagrams to a host that has just failed to answer
         return multicast == "all"
@@ -137,7 +137,7 @@ def macos_remedy() -> str:
 
 def _advice_here(interfaces: Sequence[ipaddress.IPv4Interface]) -> str:
     subnet, is_detached = str(interfaces[0].network), DETACHED_VARIABLE in os.environ
-    return advice(sys.platform, vpn_interfaces(), subnet, is_service=os.getppid() == 1, is_detached=is_detached)
+    return advice(system_name(), vpn_interfaces(), subnet, is_service=os.getppid() == 1, is_detached=is_detached)
 
 
 async def refusal(peers: Iterable[str]) -> str:

@@ -14,12 +14,12 @@ from collections.abc import Callable
 
 import trio
 
-from meshinfer.base.suspension import suspended_seconds
 from meshinfer.base.ticks import next_tick
 from meshinfer.mesh.after_suspend import Resuming
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_events import Connected, Effect, Event, Late, PingAnswered, TimePassed
+from meshinfer.system.power import suspended_seconds
 
 log = logging.getLogger(__name__)
 

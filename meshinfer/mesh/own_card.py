@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import NoRoom
-from meshinfer.base.files import write_atomically
 from meshinfer.mesh.change_signal import ChangeSignal
+from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.codec import encode
 

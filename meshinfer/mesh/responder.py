@@ -11,7 +11,6 @@ import logging
 import secrets
 import socket
 import struct
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange,
 
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.mesh.lan_access import macos_remedy
+from meshinfer.system.host import system_name
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 
 SERVICE = "_meshinfer._tcp.local."
@@ -164,7 +164,7 @@ def why_unheard(addresses: Sequence[str]) -> str:
                 probe.sendto(_QUESTION, _GROUP)
             except OSError as error:
                 refusals.add(error.errno)
-    return explain(refusals, sys.platform)
+    return explain(refusals, system_name())
 
 
 def explain(refusals: set[int | None], platform: str) -> str:

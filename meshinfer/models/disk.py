@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused
-from meshinfer.base.files import sync
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
+from meshinfer.system.files import sync
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _GONE = (errno.EIO, errno.ENODEV, errno.ENXIO, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN)

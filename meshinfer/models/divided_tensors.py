@@ -12,7 +12,6 @@ files. The offsets of pieces always refer to the grouped file.
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from typing import Annotated
 
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import CorruptModel
+from meshinfer.system.files import locked, read_at, read_into_at, write_at
 
 _TOGETHER_BYTES = 256 * 1024
 """Neighbouring rows are read and written together, up to this size, which stays in the processor's cache."""
@@ -84,7 +84,7 @@ def read_range(path: Path, offset: int, buffer: memoryview, tensor: DividedTenso
         descriptor = os.open(path, os.O_RDONLY)
         try:
             if tensor is None:
-                is_whole = _fill(descriptor, offset, buffer)
+                is_whole = read_into_at(descriptor, offset, buffer)
             else:
                 is_whole = _gather(descriptor, tensor, offset, buffer)
         finally:
@@ -98,49 +98,26 @@ def read_range(path: Path, offset: int, buffer: memoryview, tensor: DividedTenso
 def write_range(descriptor: int, offset: int, data: memoryview, tensor: DividedTensor | None = None) -> None:
     """Write `data` to a file that is open for reading and writing. `offset` and `tensor` as for `read_range`."""
     if tensor is None:
-        _write(descriptor, offset, data)
+        write_at(descriptor, offset, data)
         return
     done = 0
     # Rows are written as a whole, and another thread or process may have other parts of them.
-    fcntl.flock(descriptor, fcntl.LOCK_EX)
-    try:
+    with locked(descriptor):
         for place, width, count in tensor.places(offset, len(data)):
             new = data[done : done + width * count]
             done += len(new)
             if count > 1:
-                new = _with_parts(_read(descriptor, place, tensor.row_bytes * (count - 1) + width), new, width, tensor)
-            _write(descriptor, place, new)
-    finally:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
-
-
-def _fill(descriptor: int, offset: int, buffer: memoryview) -> bool:
-    """Returns False if the file ends too early."""
-    done = 0
-    while done < len(buffer) and (count := os.preadv(descriptor, [buffer[done:]], offset + done)):
-        done += count
-    return done == len(buffer)
-
-
-def _read(descriptor: int, offset: int, length: int) -> bytes:
-    """As many of these bytes as the file has."""
-    data = os.pread(descriptor, length, offset)
-    while len(data) < length and (more := os.pread(descriptor, length - len(data), offset + len(data))):
-        data += more
-    return data
-
-
-def _write(descriptor: int, offset: int, data: memoryview) -> None:
-    done = 0
-    while done < len(data):
-        done += os.pwrite(descriptor, data[done:], offset + done)
+                new = _with_parts(
+                    read_at(descriptor, place, tensor.row_bytes * (count - 1) + width), new, width, tensor
+                )
+            write_at(descriptor, place, new)
 
 
 def _gather(descriptor: int, tensor: DividedTensor, offset: int, buffer: memoryview) -> bool:
-    """As `_fill`, from a file that is not grouped."""
+    """As `read_into_at`, from a file that is not grouped."""
     done = 0
     for place, width, count in tensor.places(offset, len(buffer)):
-        data = _read(descriptor, place, tensor.row_bytes * (count - 1) + width)
+        data = read_at(descriptor, place, tensor.row_bytes * (count - 1) + width)
         # Copying the slices one by one would take three to eight times as long.
         found = b"".join([data[start : start + width] for start in range(0, len(data), tensor.row_bytes)])
         if len(found) != width * count:

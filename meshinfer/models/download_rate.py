@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from meshinfer.base.files import write_atomically
 from meshinfer.base.units import MIB
+from meshinfer.system.files import write_atomically
 
 _FILE = ".download-rate"
 """In the directory of the model store: bytes per second, as text."""

@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -18,18 +17,13 @@ from typing import Any
 
 import trio
 
-SECRET_VARIABLES = frozenset({"MESHINFER_JOIN_CODE", "MESHINFER_API_KEY", "HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"})
+from meshinfer.system.processes import without_secrets
 
 
 def engine_command(*arguments: str) -> list[str]:
     """The command line of `meshinfer.runner` with these arguments."""
     # -P: do not import modules from the current directory, which may contain a file named mlx.py.
     return [sys.executable, "-P", "-m", "meshinfer.runner", *arguments]
-
-
-def without_secrets() -> dict[str, str]:
-    """This process's environment without its secrets."""
-    return {name: value for name, value in os.environ.items() if name not in SECRET_VARIABLES}
 
 
 def engine_options() -> dict[str, Any]:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import Refused
-from meshinfer.base.files import write_atomically
 from meshinfer.models.filenames import MANIFEST
+from meshinfer.system.files import write_atomically
 
 # ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not answer
 

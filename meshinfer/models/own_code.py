@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.base.files import write_atomically
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.filenames import CONFIG, MANIFEST, TOKENIZER
 from meshinfer.models.json_file import read_json
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.system.files import write_atomically
 
 DECISION = "trusted-code"
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}\.py")

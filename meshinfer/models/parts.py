@@ -34,7 +34,6 @@ import xxhash
 
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import CorruptModel, ProtocolError
-from meshinfer.base.files import link, status_of, sync, write_atomically
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import directory_name, disk_errors, paths_like, require_free
 from meshinfer.models.divided_tensors import read_range, write_range
@@ -59,6 +58,7 @@ from meshinfer.models.pieces import (
 )
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_ranges import StoredRanges
+from meshinfer.system.files import link, status_of, sync, write_atomically
 from meshinfer.topology.card import HeldPart
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelInfo

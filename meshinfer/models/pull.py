@@ -22,7 +22,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost, UnknownModel
-from meshinfer.base.files import sizes_below
 from meshinfer.base.ids import ModelId
 from meshinfer.models.adapters import has_adapter
 from meshinfer.models.catalogue import SMOLLM2_ID
@@ -35,6 +34,7 @@ from meshinfer.models.pull_notes import noted
 from meshinfer.models.sources import ChangingSource, SharingSource, Source, choice
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
 from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.system.files import sizes_below
 from meshinfer.wire.messages import ModelInfo
 
 is_path = choice.is_path

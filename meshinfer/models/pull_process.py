@@ -14,7 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ import trio
 from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.system.priority import lower_priority
 
 log = logging.getLogger(__name__)
 
@@ -128,8 +128,7 @@ def main(root: Path, what: str, *stage: str) -> None:
     """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
-    with suppress(OSError):
-        os.nice(NICE)
+    lower_priority(NICE)
 
     def show(moment: Progress) -> None:
         nonlocal shown, next_at

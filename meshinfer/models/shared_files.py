@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.base.files import write_atomically
 from meshinfer.models.filenames import PIECES, TENSOR_USES
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, PieceIndex, TensorUse, check_index, make_index
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.system.files import write_atomically
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelFile, ModelInfo
 

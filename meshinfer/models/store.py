@@ -29,7 +29,6 @@ from filelock import FileLock, Timeout
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
-from meshinfer.base.files import link, sizes_below, status_of, write_atomically
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import own_code
 from meshinfer.models.digests import sha256_of
@@ -43,6 +42,8 @@ from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.shared_files import WholeModel, read_index, write_index
+from meshinfer.system.files import link, open_without_links, read_at, sizes_below, status_of, write_atomically
+from meshinfer.system.host import user_id
 from meshinfer.topology.card import HeldModel
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
 
@@ -308,11 +309,11 @@ class ModelStore:
             )
         path = self._place(request.model_id) / file.name
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+            descriptor = open_without_links(path)
         except OSError as error:
             raise _damaged(request.model_id, f"{path} cannot be opened ({error.strerror})", "a file") from error
         try:
-            data = os.pread(descriptor, length, request.offset)
+            data = read_at(descriptor, request.offset, length)
         finally:
             os.close(descriptor)
         if len(data) != length:
@@ -564,7 +565,7 @@ class ModelStore:
                         do="wait for it, or end it, and try again",
                     ) from None
             except (OSError, NotImplementedError) as error:
-                name = f"meshinfer-{os.getuid()}-{digest_hex(os.fsencode(path.resolve()))}.lock"
+                name = f"meshinfer-{user_id()}-{digest_hex(os.fsencode(path.resolve()))}.lock"
                 local = Path(tempfile.gettempdir(), name)
                 if getattr(error, "errno", errno.ENOSYS) not in _NO_LOCKS or lock.lock_file == str(local):
                     raise

@@ -13,7 +13,6 @@ All ranks compute the same steps, so each knows how much the others send. Anythi
 
 from __future__ import annotations
 
-import select
 import struct
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from collections.abc import Callable, Sequence
 from meshinfer.pipeline.channel import JOIN_BYTES, Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.system.sockets import READABLE, WRITABLE, Poller
 
 _HEADER = struct.Struct(">2s2xIQI")
 _MAGIC = b"MS"
@@ -71,7 +71,7 @@ class RankExchange:
         transfers = [_PairExchange(channel, header, pieces, len(data)) for channel in self._others]
         waiting, is_late = transfers, False
         while waiting := [transfer for transfer in waiting if not transfer.advance()]:
-            poll = select.poll()
+            poll = Poller()
             for transfer in waiting:
                 poll.register(transfer.channel.secure.fileno(), transfer.events)
             if poll.poll(1000 * WAIT_SECONDS):
@@ -105,8 +105,8 @@ class _PairExchange:
     @property
     def events(self) -> int:
         """What to wait for."""
-        reads = select.POLLIN if self._filled < len(self._buffer) else 0
-        return reads | (select.POLLOUT if self._unsent else 0)
+        reads = READABLE if self._filled < len(self._buffer) else 0
+        return reads | (WRITABLE if self._unsent else 0)
 
     def advance(self) -> bool:
         """Send and receive what is possible now. Returns whether both are complete."""

@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 
-from meshinfer.base.process_memory import peak_resident_bytes, resident_bytes
 from meshinfer.pipeline.step_timeout import context_factor
+from meshinfer.system.memory import peak_resident_bytes, resident_bytes
 from meshinfer.wire.runner_control import Heartbeat
 
 _SMOOTHING = 0.1

@@ -14,8 +14,8 @@ from pathlib import Path
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
-from meshinfer.serving.machine.available_memory import available_bytes
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.memory import available_bytes
 
 log = logging.getLogger(__name__)
 

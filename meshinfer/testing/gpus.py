@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from meshinfer.base.nvidia import mlx_library
+from meshinfer.system.nvidia import mlx_library
 
 
 def gpu_uuid(index: int) -> str:

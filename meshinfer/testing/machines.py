@@ -20,7 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Self
 
-from meshinfer.base.files import write_atomically
+from meshinfer.system.files import write_atomically
 
 HOUR_SECONDS = 3600
 DISK_BYTES = 4 * 1024**2

@@ -12,12 +12,10 @@ event loop, never wait for weights.
 
 from __future__ import annotations
 
-import os
 import secrets
 import socket
 import ssl
 import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +23,8 @@ from contextlib import suppress
 
 from meshinfer.base import threads
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
-from meshinfer.base.time_slices import has_low_priority
+from meshinfer.system.priority import has_low_priority, yield_processor
+from meshinfer.system.sockets import limit_receive_window
 from meshinfer.transport.certificates import Certificate, make_certificate
 from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial
 from meshinfer.wire.messages import ChannelOffer
@@ -52,8 +51,6 @@ QUEUED_BYTES = 128 * 1024
 """How much may wait in front of the slowest part of the way, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
 makes transfers slower if this machine is busy."""
 _COUNT = struct.Struct(">I")
-_MIN_RTT_OFFSET = 148
-"""Offset of `tcpi_min_rtt`, in microseconds, in Linux's `struct tcp_info`."""
 
 _MEASURED_BYTES = 4 * 1024 * 1024
 """The rate is measured over this much, which takes 34 ms at 1 Gbit/s. Many pieces are smaller."""
@@ -193,7 +190,7 @@ class PieceChannel:
                     raise PeerLost("the other node closed the channel")
                 filled += count
                 if yields:  # after one TLS record of 16 KiB
-                    os.sched_yield()
+                    yield_processor()
             self.received_bytes += filled
             yield from _slices(block, yields)
             length -= filled
@@ -212,11 +209,7 @@ class PieceChannel:
         TCP itself sends more and more until a queue on the way is full, which is where other traffic then waits. Only Linux
         can do this.
         """
-        if sys.platform == "linux":
-            facts = self._tls.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT_OFFSET + 4)
-            (rtt_microseconds,) = struct.unpack_from("=I", facts, _MIN_RTT_OFFSET)
-            window = int(1.25e-6 * rtt_microseconds * bytes_per_second) + QUEUED_BYTES
-            self._tls.setsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP, window)
+        limit_receive_window(self._tls, 1.25 * bytes_per_second, QUEUED_BYTES)
 
     def shut_down(self) -> None:
         self._secure.shut_down()
@@ -233,7 +226,7 @@ def _slices(data: memoryview, yields: bool) -> Iterator[memoryview]:
         return
     for start in range(0, len(data), _SLICE_BYTES):
         yield data[start : start + _SLICE_BYTES]
-        os.sched_yield()
+        yield_processor()
 
 
 def _receive(tls: ssl.SSLSocket, length: int) -> bytes | None:

@@ -1,7 +1,7 @@
 """Files for small secrets in an agent's home, which only their owner can read.
 
 A secret is written to a temporary file that is created with mode 0600, then moved into place atomically
-(`base.files`), so another user can never open it and no reader sees half of it. Reading refuses a file that
+(`system.files`), so another user can never open it and no reader sees half of it. Reading refuses a file that
 others can read: its secret may be known, and a person has to decide what to do. On a disk without modes, such as
 exFAT, every file looks like that, so there it only warns.
 """
@@ -14,7 +14,7 @@ import stat
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.files import has_modes, write_atomically
+from meshinfer.system.files import has_modes, write_atomically
 
 log = logging.getLogger(__name__)
 

@@ -24,10 +24,8 @@ from __future__ import annotations
 
 import contextlib
 import hmac
-import select
 import socket
 import ssl
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -35,6 +33,7 @@ from dataclasses import dataclass
 
 from meshinfer.base import threads
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
+from meshinfer.system.sockets import READABLE, WRITABLE, Poller, set_keep_alive
 from meshinfer.transport.certificates import Certificate, check_certificate, client_context, server_context, server_name
 from meshinfer.transport.dialling import (
     ANSWER_SECONDS,
@@ -80,9 +79,9 @@ class SecureSocket:
         self._tls = tls
         self._lock = threading.Lock()
         """Held during every call into OpenSSL; none of them blocks."""
-        self._read_ready, self._write_ready = select.poll(), select.poll()
-        self._read_ready.register(tls.fileno(), select.POLLIN)
-        self._write_ready.register(tls.fileno(), select.POLLOUT)
+        self._read_ready, self._write_ready = Poller(), Poller()
+        self._read_ready.register(tls.fileno(), READABLE)
+        self._write_ready.register(tls.fileno(), WRITABLE)
 
     def recv_into(self, buffer: memoryview, timeout_seconds: float | None = None) -> int:
         """Receive up to `len(buffer)` bytes (at most a TLS record's 16 KiB); 0 when the peer has closed.
@@ -275,24 +274,20 @@ def _wrap(plain: socket.socket, context: ssl.SSLContext, dials: str | None = Non
 
 def keep_alive(set_option: Callable[[int, int, int], None]) -> None:
     """Enable TCP keep-alive on the socket whose `setsockopt` is `set_option`."""
-    set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
-    set_option(socket.IPPROTO_TCP, idle, ASK_AFTER_SECONDS)
-    set_option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, ASK_EVERY_SECONDS)
-    set_option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, ASKED_TIMES)
+    set_keep_alive(set_option, ASK_AFTER_SECONDS, ASK_EVERY_SECONDS, ASKED_TIMES)
 
 
 def _shake_hands(tls: ssl.SSLSocket, timeout_seconds: float) -> None:
     """Raises Unanswered when the time is up, OSError when the handshake fails."""
     deadline = time.monotonic() + timeout_seconds
-    ready = select.poll()
+    ready = Poller()
     while True:
         try:
             return tls.do_handshake()
         except ssl.SSLWantReadError:
-            ready.register(tls.fileno(), select.POLLIN)
+            ready.register(tls.fileno(), READABLE)
         except ssl.SSLWantWriteError:
-            ready.register(tls.fileno(), select.POLLOUT)
+            ready.register(tls.fileno(), WRITABLE)
         wait = (deadline - time.monotonic()) * 1000
         if wait <= 0 or not ready.poll(wait):
             raise Unanswered(f"the handshake took more than {timeout_seconds:.1f} s")

@@ -10,7 +10,6 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
-from meshinfer.base.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
 from meshinfer.base.units import GIB, MIB
 from meshinfer.cli.app import app
 from meshinfer.cli.bench.figures import summarise
@@ -27,6 +26,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_speed,
     judge_tokens,
 )
+from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
 
 REQUEST = Request("greedy", (9,), 3)
 WHOLE, OTHER = SampledTokens(REQUEST, (1, 2, 3)), SampledTokens(REQUEST, (1, 5, 6))

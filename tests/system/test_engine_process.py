@@ -10,7 +10,8 @@ import psutil
 import pytest
 import trio
 
-from meshinfer.models.engine_process import SECRET_VARIABLES, engine_options, run_engine
+from meshinfer.models.engine_process import engine_options, run_engine
+from meshinfer.system.processes import SECRET_VARIABLES
 
 TELL = "import json, os; print(json.dumps([os.getsid(0) == os.getpid(), sorted(os.environ)]))"
 

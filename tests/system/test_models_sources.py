@@ -20,7 +20,6 @@ from jinja2 import Environment
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput, CorruptModel, Refused, UnknownModel
-from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
 from meshinfer.models import engine_jobs
@@ -31,6 +30,7 @@ from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import gguf
 from meshinfer.models.store import ModelStore
+from meshinfer.system.files import write_atomically
 from meshinfer.testing.hub_server import HubServer, hub_server
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 

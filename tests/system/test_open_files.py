@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from meshinfer.base.files import OPEN_FILES, raise_open_files_limit
+from meshinfer.system.files import OPEN_FILES, raise_open_files_limit
 
 PROGRAM = """
 import contextlib, os, resource, sys

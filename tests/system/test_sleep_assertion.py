@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from meshinfer.cli.doctor import power
-from meshinfer.serving.machine.awake import sleep_assertion
+from meshinfer.system.power import sleep_assertion
 
 HOLD = """
 import sys, trio
-from meshinfer.serving.machine.awake import sleep_assertion
+from meshinfer.system.power import sleep_assertion
 async def hold():
     async with sleep_assertion():
         await trio.sleep_forever()

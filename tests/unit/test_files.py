@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.base.files import sizes_below, write_atomically
+from meshinfer.system.files import sizes_below, write_atomically
 
 
 def test_file_and_directory_are_readable_by_the_owner_only(tmp_path: Path) -> None:

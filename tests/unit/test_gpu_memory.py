@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 import psutil
 import pytest
 
-from meshinfer.base.nvidia import DEVICE_VARIABLE, Gpu
-from meshinfer.base.process_memory import peak_resident_bytes, resident_bytes
 from meshinfer.base.units import GIB, MIB
 from meshinfer.cli.doctor.machine import engine
 from meshinfer.cli.settings import with_values
@@ -28,9 +26,12 @@ from meshinfer.planning.memory import activation_bytes, fuses_attention
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.machine import available_memory, facts
+from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
 from meshinfer.serving.machine.usable_memory import children_bytes
+from meshinfer.system import memory as available_memory
+from meshinfer.system.memory import peak_resident_bytes, resident_bytes
+from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.graph import Topology

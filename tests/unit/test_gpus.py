@@ -11,10 +11,8 @@ from typing import Any
 
 import pytest
 
-from meshinfer.base import nvidia
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.base.nvidia import DEVICE_VARIABLE, Gpu, UnusedGpu, choose_gpus
 from meshinfer.base.units import GIB, MIB
 from meshinfer.cli.doctor.machine import devices
 from meshinfer.cli.settings import with_values
@@ -22,6 +20,8 @@ from meshinfer.config import Settings
 from meshinfer.serving.machine import facts
 from meshinfer.serving.machine.facts import EngineFacts, engine_facts
 from meshinfer.serving.machine.gpu_nodes import FurtherNode, GpuShare, further_settings, gpu_shares, take_device
+from meshinfer.system import nvidia
+from meshinfer.system.nvidia import DEVICE_VARIABLE, Gpu, UnusedGpu, choose_gpus
 from meshinfer.testing.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")

@@ -9,8 +9,8 @@ import ifaddr
 import pytest
 
 from meshinfer.serving.machine.mlx_channels import mlx_channels
+from meshinfer.system.rdma import Port, rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, RING
-from meshinfer.transport.rdma import Port, rdma_devices, rdma_ports
 
 IBV_DEVICES = """\
     device                 node GUID

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from pathlib import Path
 
-from meshinfer.serving.machine.available_memory import available_bytes, group_headroom_bytes, reclaimable_on_macos
+from meshinfer.system.memory import available_bytes, group_headroom_bytes, reclaimable_on_macos
 
 GIB = 2**30
 

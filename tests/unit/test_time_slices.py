@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from meshinfer.base.time_slices import take_short_slices
+from meshinfer.system.priority import take_short_slices
 
 
 @pytest.mark.skipif(

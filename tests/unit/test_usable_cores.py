@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.base.usable_cores import group_share, usable_cores
+from meshinfer.system.cpu import group_share, usable_cores
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import signal
-import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +14,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, model_name
 from meshinfer.cli.terminal import err, out, print_json
+from meshinfer.system.signals import terminate_as_interrupt
 
 if TYPE_CHECKING:
     from meshinfer.cli.bench.comparing import Compared
@@ -108,7 +107,7 @@ def bench(
         told = [side["model_id"] for side in live if isinstance(side, dict)]
         told += [run.model_id for run in saved]
         model = _model_of([model and model_among(model, told), *told], names)
-        with _progress() as tell, _terminating_as_interrupt():
+        with _progress() as tell, terminate_as_interrupt():
             measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell)
     else:
         measured = []
@@ -236,16 +235,3 @@ def _progress() -> Generator[Callable[[str], None]]:
         return
     with err.status("") as line:
         yield line.update
-
-
-@contextmanager
-def _terminating_as_interrupt() -> Generator[None]:
-    """Handle SIGTERM like Ctrl-C, so that the mesh is restored and our own agent ends."""
-    if threading.current_thread() is not threading.main_thread():  # of another program, which has handlers of its own
-        yield
-        return
-    before = signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)

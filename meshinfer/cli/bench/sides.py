@@ -11,6 +11,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.report import Report, from_json, read_json
+from meshinfer.system.terminal import STDIN_PATH
 
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """A placement's id, or its beginning."""
@@ -29,7 +30,7 @@ def read_side(text: str) -> Report | Placement | str:
     Raises:
         BadInput: it is neither.
     """
-    path = Path("/dev/stdin" if text == "-" else text)
+    path = Path(STDIN_PATH if text == "-" else text)
     if path.exists() and not path.is_dir():  # pipes too
         value = read_json(path)
         if isinstance(value, dict) and "meshinfer_bench" in value:

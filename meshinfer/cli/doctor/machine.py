@@ -20,7 +20,6 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.nvidia import UnusedGpu
 from meshinfer.base.units import GIB, format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.settings_file import settings_of
@@ -28,8 +27,9 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.models_directory import ModelsDirectory
-from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
-from meshinfer.serving.machine.battery import battery
+from meshinfer.system.memory import available_bytes, total_bytes
+from meshinfer.system.nvidia import UnusedGpu
+from meshinfer.system.power import battery
 from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
 
 LITTLE_DISK_BYTES = 5 * GIB

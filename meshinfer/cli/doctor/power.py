@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
-import sys
 
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.serving.machine.awake import inhibitors
+from meshinfer.system.host import is_macos
+from meshinfer.system.power import inhibitors
 
 _ASK_SECONDS = 5.0
 _GNOME = "org.gnome.settings-daemon.plugins.power"
@@ -17,7 +17,7 @@ _MAC_SLEEP = re.compile(r"^\s*sleep\s+(\d+)", re.MULTILINE)
 
 def sleep(stay_awake: bool = True) -> Finding | None:
     """None if the system does not tell. `stay_awake` is the setting."""
-    if sys.platform == "darwin":
+    if is_macos():
         minutes = minutes_of_macos(_answer("pmset", "-g"))
         tool, do = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
     else:

@@ -26,7 +26,7 @@ from packaging.utils import canonicalize_name
 
 import meshinfer
 from meshinfer.base.errors import Refused
-from meshinfer.base.nvidia import cuda_build
+from meshinfer.system.nvidia import cuda_build
 
 _OF_INSTALLATION = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json"}
 _SOURCE_WHEEL = "Wheel-Version: 1.0\nGenerator: meshinfer share\nRoot-Is-Purelib: true\nTag: py3-none-any\n"

@@ -31,8 +31,8 @@ from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.system.rdma import rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, ChannelKind
-from meshinfer.transport.rdma import rdma_devices, rdma_ports
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ from pathlib import Path
 
 import filelock
 
-from meshinfer.base import nvidia
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.cpu.build import cache_directory, spare_mlx
+from meshinfer.system import nvidia
 
 INSTALL_SECONDS = 3600.0
 """CUDA's libraries have 1.7 GB."""

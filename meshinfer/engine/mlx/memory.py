@@ -17,8 +17,8 @@ from dataclasses import dataclass
 import mlx.core as mx
 
 from meshinfer.base.errors import OutOfMemory
-from meshinfer.base.process_memory import resident_bytes
 from meshinfer.base.units import MIB, format_bytes
+from meshinfer.system.memory import resident_bytes
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 import ctypes
 import importlib
 import os
-import resource
 import sys
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -27,11 +26,12 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
-from meshinfer.base import nvidia
-from meshinfer.base.allocator import map_large_blocks
-from meshinfer.base.files import raise_open_files_limit
 from meshinfer.engine.mlx.cpu.library import KernelStatus, use_kernels
 from meshinfer.engine.mlx.cuda import provide_cpu_build, use_cuda
+from meshinfer.system import nvidia
+from meshinfer.system.files import fixed_resource_limits, raise_open_files_limit
+from meshinfer.system.host import is_linux
+from meshinfer.system.memory import map_large_blocks
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class Platform:
         Without the kernels, MLX computes in threads of its own while the calling thread sleeps, so all threads count.
         On a GPU and on macOS this is wall-clock time.
         """
-        if not (self.computes_float32 and sys.platform.startswith("linux")):
+        if not (self.computes_float32 and is_linux()):
             return time.perf_counter
         return time.thread_time if self.kernels.path else _BusyClock()
 
@@ -136,7 +136,7 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
 
     if os.environ.get(nvidia.DEVICE_VARIABLE) == nvidia.CPU:
         mx.set_default_device(mx.Device(mx.cpu))  # a Mac has one build for both
-    if sys.platform.startswith("linux"):
+    if is_linux():
         # With 512 KiB, the growing caches of a small model leave 15 MiB of holes in the heap.
         map_large_blocks(128 * 1024)
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
@@ -159,15 +159,8 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
 def _import_mlx_lm() -> None:
     """Import mlx-lm, with our limit of open files: it would set (2048, 4096), and a hard limit cannot be raised again."""
     raise_open_files_limit()
-    set_limit = resource.setrlimit
-    resource.setrlimit = _leave_limits
-    try:
+    with fixed_resource_limits():
         importlib.import_module("mlx_lm.utils")
-    finally:
-        resource.setrlimit = set_limit
-
-
-def _leave_limits(_resource: int, _limits: tuple[int, int], /) -> None: ...
 
 
 _NOT_FOR_MODELS = ("transformers", "transformers.tokenization_utils_base", "huggingface_hub")

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.files import write_atomically
 from meshinfer.models.filenames import CONFIG, TOKENIZER
 from meshinfer.models.own_code import is_trusted, needs_code
+from meshinfer.system.files import write_atomically
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer

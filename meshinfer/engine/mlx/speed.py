@@ -35,7 +35,6 @@ from mlx import nn
 from mlx.utils import tree_map_with_path
 from mlx_lm.models.llama import Model, ModelArgs
 
-from meshinfer.base.waited_for_cores import waited_seconds
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.cpu.library import resumer, thread_count
@@ -47,6 +46,7 @@ from meshinfer.engine.mlx.repeat import Clock, Times, repeat
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.system.cpu import waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed, engine_kind
 from meshinfer.wire.records import Sampling

@@ -21,7 +21,6 @@ from huggingface_hub import constants, snapshot_download
 from huggingface_hub.errors import LocalEntryNotFoundError
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost
-from meshinfer.base.files import clone
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import engine_jobs
 from meshinfer.models.adapters import (
@@ -57,6 +56,7 @@ from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.store import PartialModel
 from meshinfer.models.tensors import read_weight_map
 from meshinfer.models.weight_files import weight_files_by_name
+from meshinfer.system.files import clone
 
 
 @dataclass(slots=True)

@@ -17,6 +17,7 @@ from meshinfer.models.filenames import is_weights
 from meshinfer.models.pieces import Piece, piece_buffer
 from meshinfer.models.sources.hub_errors import endpoint, hub_errors
 from meshinfer.models.sources.hub_repository import open_hub_client
+from meshinfer.system.files import descriptor_path
 
 RANGE_BYTES = 64 * MIB
 """Each request costs a redirect, and counts towards the hub's rate limit."""
@@ -85,7 +86,7 @@ class HubPieces:
             file.flush()
             buffer = piece_buffer()
             for piece in run:
-                read_range(Path(f"/dev/fd/{file.fileno()}"), piece.offset, buffer[: piece.length], piece.divided)
+                read_range(descriptor_path(file.fileno()), piece.offset, buffer[: piece.length], piece.divided)
                 yield piece, buffer[: piece.length]
 
     def _receive(self, file: str, begin: int, end: int, take: Callable[[bytes], object]) -> None:

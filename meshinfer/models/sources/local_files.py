@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from meshinfer.base.files import clone, link
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
@@ -24,6 +23,7 @@ from meshinfer.models.json_file import plain_text
 from meshinfer.models.other_stores import lm_studio_folders
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 from meshinfer.models.store import PartialModel
+from meshinfer.system.files import clone, link
 
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 _WEIGHTS = (".safetensors", ".gguf")

@@ -29,17 +29,17 @@ from urllib.parse import urljoin
 import httpx
 
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
-from meshinfer.base.files import sizes_below
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.download import download, one_line, open_client, without_login
-from meshinfer.models.engine_process import without_secrets
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import PartialModel
 from meshinfer.models.watched_process import wait_watched
+from meshinfer.system.files import sizes_below
+from meshinfer.system.processes import without_secrets
 
 WHEEL_DIR_VARIABLE = "MESHINFER_WHEEL_DIR"
 

@@ -23,16 +23,17 @@ import trio
 
 import meshinfer
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
-from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import digest_hex
-from meshinfer.base.nvidia import mlx_library, own_gpu
 from meshinfer.base.units import MIB, format_bytes
-from meshinfer.base.usable_cores import usable_cores
 from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
 from meshinfer.models.engine_process import engine_command, run_engine
-from meshinfer.serving.machine.available_memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.serving.machine.usable_memory import offered_bytes
+from meshinfer.system.cpu import usable_cores
+from meshinfer.system.files import write_atomically
+from meshinfer.system.host import is_macos
+from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
+from meshinfer.system.nvidia import mlx_library, own_gpu
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,7 @@ class EngineFacts:
     @property
     def is_discrete(self) -> bool:
         """Whether the device has memory of its own."""
-        return self.device_memory_bytes is not None and sys.platform != "darwin"
+        return self.device_memory_bytes is not None and not is_macos()
 
 
 @dataclass(frozen=True, slots=True)

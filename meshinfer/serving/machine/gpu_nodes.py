@@ -24,12 +24,12 @@ from typing import TypeVar
 
 import trio
 
-from meshinfer.base import nvidia
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
+from meshinfer.system import nvidia
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE

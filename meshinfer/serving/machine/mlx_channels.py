@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import platform
 
+from meshinfer.system.rdma import rdma_ports
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
-from meshinfer.transport.rdma import rdma_ports
 
 
 def mlx_channels() -> tuple[ChannelKind, ...]:

@@ -7,14 +7,13 @@ average is no substitute: it counts the node's own runners, so a node that serve
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import psutil
 
-from meshinfer.base.usable_cores import usable_cores
+from meshinfer.system.cpu import allowed_cores, usable_cores
 from meshinfer.topology.card import NodeCard
 
 LOOK_SECONDS = 10.0
@@ -58,7 +57,7 @@ def others_share(before: CpuSeconds, now: CpuSeconds) -> float | None:
 def _times_of_usable_cores() -> dict[str, float]:
     """Under taskset or a container's cpuset, programs on the other cores take nothing from this node."""
     cores = psutil.cpu_times(percpu=True)
-    allowed = os.sched_getaffinity(0) if sys.platform == "linux" else range(len(cores))
+    allowed = allowed_cores() or range(len(cores))
     if max(allowed) < len(cores):  # otherwise cores are offline, and positions in the list are not their numbers
         cores = [cores[number] for number in allowed]
     return {name: sum(getattr(core, name) for core in cores) for name in cores[0]._fields}

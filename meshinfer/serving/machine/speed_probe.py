@@ -22,7 +22,6 @@ from typing import Any
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import ModelId, PlacementId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
@@ -32,7 +31,6 @@ from meshinfer.planning.cost import LayerWork, StageSpeed, decode_time
 from meshinfer.planning.measured import assumed_speed, node_rates
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import model_work
-from meshinfer.serving.machine.available_memory import available_bytes
 from meshinfer.serving.machine.calibration import Calibration
 from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, wanted_kinds
 from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process, machine_fingerprint
@@ -41,6 +39,8 @@ from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.files import write_atomically
+from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.placement import Placement

@@ -15,10 +15,10 @@ import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
-from meshinfer.base.nvidia import CPU, DEVICE_VARIABLE
-from meshinfer.base.usable_cores import usable_cores
 from meshinfer.models.engine_process import run_engine
-from meshinfer.serving.machine.battery import battery
+from meshinfer.system.cpu import cpu_info, usable_cores
+from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
+from meshinfer.system.power import battery
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -69,11 +69,7 @@ def machine_fingerprint(accelerator: str, kernels: str = "") -> str:
 
 def _processor_name() -> str:
     """On Linux, where MLX names only the architecture: a home may move to another laptop of the same size."""
-    try:
-        with Path("/proc/cpuinfo").open(errors="replace") as lines:
-            return next((line for line in lines if line.startswith(("model name", "CPU part"))), "")
-    except OSError:
-        return ""
+    return next((line for line in cpu_info().splitlines(True) if line.startswith(("model name", "CPU part"))), "")
 
 
 def _power_source() -> str:

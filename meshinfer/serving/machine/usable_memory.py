@@ -14,18 +14,17 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import psutil
 import trio
 
-from meshinfer.base.process_memory import footprint_bytes
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
-from meshinfer.serving.machine.available_memory import available_bytes, wired_limit_bytes
+from meshinfer.system.host import system_name
+from meshinfer.system.memory import available_bytes, footprint_bytes, wired_limit_bytes
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.runner_control import Heartbeat
 
@@ -90,7 +89,7 @@ def children_bytes() -> int:
     return held
 
 
-def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = sys.platform) -> int:
+def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = system_name()) -> int:
     """Arrays of runners that the kernel's figure lacks. Without a footprint that is the resident set, which may lack Metal's."""
     if platform != "darwin":
         return 0

@@ -27,7 +27,6 @@ from typing import Any
 
 from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError, PeerLost
 from meshinfer.base.threads import pause
-from meshinfer.base.time_slices import set_session_nice
 from meshinfer.base.units import MIB
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of
@@ -46,6 +45,7 @@ from meshinfer.serving.model_files.piece_messages import (
     receive,
     send,
 )
+from meshinfer.system.priority import set_session_nice
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.runner_control import TakeConnection
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import sys
@@ -10,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError, PeerLost
-from meshinfer.base.time_slices import take_short_slices
 from meshinfer.models.parts import ModelPart, read_description
 from meshinfer.models.pieces import MAX_INDEX_BYTES, numbers_in
 from meshinfer.serving.model_files.piece_download import Download, PieceTransfers
@@ -27,6 +25,7 @@ from meshinfer.serving.model_files.piece_messages import (
     receive,
     send,
 )
+from meshinfer.system.priority import lower_priority, take_short_slices
 from meshinfer.transport.certificates import Certificate
 from meshinfer.wire.messages import Done
 from meshinfer.wire.runner_control import TakeConnection
@@ -97,8 +96,7 @@ def main(descriptor: int) -> None:
     agent = socket.socket(fileno=descriptor)
     agent.settimeout(IDLE_SECONDS)
     # For systems without priorities of sessions.
-    with contextlib.suppress(OSError):
-        os.nice(10)
+    lower_priority(10)
     take_short_slices()
     worker: _Worker | None = None
     while True:

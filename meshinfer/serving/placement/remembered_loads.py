@@ -21,12 +21,12 @@ import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.files import write_atomically
 from meshinfer.wire.messages import Deletion, Place
 
 log = logging.getLogger(__name__)

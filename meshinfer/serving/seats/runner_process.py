@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import signal
 import socket
 import struct
 import subprocess
@@ -21,6 +20,7 @@ import trio
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.models.engine_process import engine_command, engine_options
+from meshinfer.system.signals import killed_by
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import (
     AGENT_MESSAGES,
@@ -249,11 +249,6 @@ class RunnerProcess:
         code = self._process.returncode
         if code is None:
             return f"its runner, process {self.pid}, was killed and hangs in the kernel"
-        if code < 0:
-            how = f"killed by {signal.Signals(-code).name}"
-            if code == -signal.SIGKILL:
-                how += " (out of memory, or by hand)"
-        else:
-            how = f"ended with exit code {code}"
-        errors = "; ".join(self._last_errors)[-300:]
-        return f"its runner was {how}" if code < 0 else f"its runner {how}: {errors}"
+        if cause := killed_by(code):
+            return f"its runner was killed by {cause}"
+        return f"its runner ended with exit code {code}: {'; '.join(self._last_errors)[-300:]}"

@@ -43,8 +43,8 @@ from multiaddr import Multiaddr
 from trio import TaskStatus
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, PeerLost, Refused
-from meshinfer.base.files import write_atomically
 from meshinfer.base.ids import NodeId
+from meshinfer.system.files import write_atomically
 from meshinfer.transport.addresses import dialable_hosts, format_address, parse_address
 from meshinfer.transport.base import (
     MAX_GOSSIP_BYTES,

@@ -28,9 +28,7 @@ from typing import Any, Literal
 
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.nvidia import CPU, choose_gpus, cuda_build
 from meshinfer.base.units import GIB, format_bytes
-from meshinfer.base.usable_cores import usable_cores
 from meshinfer.cli.agent_client import answer_of, delete, error_of, get, http_client
 from meshinfer.cli.bench.agent import Agent, wait_for_speeds
 from meshinfer.cli.bench.figures import MeasuredAnswer, Summary, figures_of, summarise
@@ -54,9 +52,12 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_tokens,
 )
 from meshinfer.models.engine_process import engine_command
-from meshinfer.serving.machine.available_memory import available_bytes, total_bytes
 from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
+from meshinfer.system.cpu import usable_cores
+from meshinfer.system.host import is_macos
+from meshinfer.system.memory import available_bytes, total_bytes
+from meshinfer.system.nvidia import CPU, choose_gpus, cuda_build
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer.testing.random_model import LlamaShape, token_ids, write_random_model
 
@@ -274,7 +275,7 @@ class SelfTest:
 
     @property
     def _kind(self) -> Literal["cpu", "metal", "cuda"]:
-        return "cpu" if self._device["computes_float32"] else "metal" if sys.platform == "darwin" else "cuda"
+        return "cpu" if self._device["computes_float32"] else "metal" if is_macos() else "cuda"
 
     @property
     def _point(self) -> Point:

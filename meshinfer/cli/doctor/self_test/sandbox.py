@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import signal
 import subprocess
 import tempfile
 import threading
@@ -19,16 +18,16 @@ from typing import Any
 import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
-from meshinfer.base.nvidia import DEVICE_VARIABLE
 from meshinfer.cli.settings_file import VARIABLES
-from meshinfer.models.engine_process import without_secrets
+from meshinfer.system.nvidia import DEVICE_VARIABLE
+from meshinfer.system.processes import without_secrets
+from meshinfer.system.signals import freeze, guaranteed_cleanup
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent, children, launch
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 
 _PRIVATE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--leave-at-battery", "0")
 _END_SECONDS = 10.0
 """For killed processes to end, and for the thread that waited for them."""
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Sandbox:
@@ -152,7 +151,7 @@ def kill(*processes: subprocess.Popen[str]) -> None:
     """Kill processes and their descendants."""
     alive = [process for process in processes if process.poll() is None]
     for process in alive:
-        process.send_signal(signal.SIGSTOP)  # or it could start another process, or log the end of the others
+        freeze(process)  # or it could start another process, or log the end of the others
     for process in alive:
         for each in children(process):
             with suppress(psutil.Error):
@@ -166,19 +165,11 @@ def kill(*processes: subprocess.Popen[str]) -> None:
 @contextmanager
 def sandbox() -> Generator[Sandbox]:
     """A sandbox that is removed at the end, also after Ctrl-C, SIGTERM or SIGHUP. Call this in the main thread."""
-    handlers = {number: signal.getsignal(number) for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN}
-
-    def handle(handler: Any) -> None:
-        for number in handlers:
-            signal.signal(number, handler)
-
     made = Sandbox(Path(tempfile.mkdtemp(prefix="meshinfer-self-test-")))
-    try:
-        handle(signal.default_int_handler)
-        yield made
-    finally:
-        handle(signal.SIG_IGN)  # a second Ctrl-C would leave the model on the disk
+
+    def remove() -> None:
         made.kill_all()
         shutil.rmtree(made.directory, ignore_errors=True)
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+
+    with guaranteed_cleanup(remove):
+        yield made

@@ -28,7 +28,9 @@ from pathlib import Path
 import filelock
 import platformdirs
 
-from meshinfer.base.nvidia import cuda_build
+from meshinfer.system.cpu import cpu_info
+from meshinfer.system.host import is_linux
+from meshinfer.system.nvidia import cuda_build
 
 HERE = Path(__file__).parent
 UNITS = ("products", "fast", "capture", "blas", "tasks")
@@ -119,13 +121,9 @@ def targets() -> list[Target]:
     if cuda_build():
         roots.insert(0, spare_mlx())
     mlx = next((root for root in roots if (root / "lib" / "libmlx.so").exists()), None)
-    if mlx is None or not sys.platform.startswith("linux"):
+    if mlx is None or not is_linux():
         return []
-    try:
-        described = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        described = ""
-    return [Target(level, mlx) for level in levels_for(platform.machine(), processor_flags(described))]
+    return [Target(level, mlx) for level in levels_for(platform.machine(), processor_flags(cpu_info()))]
 
 
 def compiler_options(level: str) -> tuple[str, ...]:

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import psutil
 
-from meshinfer.base.usable_cores import usable_cores
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library, built_library
+from meshinfer.system.cpu import usable_cores
+from meshinfer.system.host import is_linux, system_name
 
 _OFF = ("off", "none", "0")
 
@@ -36,8 +37,8 @@ def use_kernels(*, build: bool = False) -> KernelStatus:
     Args:
         build: compile it if there is none for this processor. Takes half a minute.
     """
-    if not sys.platform.startswith("linux"):
-        return KernelStatus(f"MLX's own operations: {sys.platform} has fast ones")
+    if not is_linux():
+        return KernelStatus(f"MLX's own operations: {system_name()} has fast ones")
     for name in ("MESHINFER_KERNELS", "MESHINFER_BLAS"):  # the second one is the name of the first release
         if os.environ.get(name, "").lower() in _OFF:
             return KernelStatus(f"MLX's own operations: {name} says so")

@@ -24,12 +24,12 @@ import mlx.core as mx
 import numpy as np
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.base.files import DISK_BLOCK_BYTES, copy_range, sync
 from meshinfer.engine.mlx.gguf.architectures import Architecture
 from meshinfer.engine.mlx.gguf.blocks import packing, to_mlx
 from meshinfer.engine.mlx.gguf.layers import BLOCKS, UNUSED
 from meshinfer.models.gguf_header import BLOCK_SIZES, TENSOR_TYPES, GgufHeader, kind_of
 from meshinfer.models.tensors import TensorHeader
+from meshinfer.system.files import DISK_BLOCK_BYTES, copy_range, sync
 
 ROPE_FACTORS = "rope_freqs.weight"
 """Not a tensor of the model: it follows from the config."""

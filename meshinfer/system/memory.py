@@ -1,16 +1,19 @@
-"""How much memory runners may take now: what the system has available, or what the control groups leave of it.
+"""Memory of the machine and of a process, as the kernel counts it, and settings of the allocator.
 
 In a container or a systemd unit with a limit, `/proc/meminfo` shows the whole machine; what counts is the process's
-control group and every group above it. A group over its limit kills processes instead of refusing memory, or slows them down
-until they stand still (systemd's MemoryHigh), so the limit must be known before anything is allocated. Both versions of Linux's control groups are read; other systems have none.
+control group and every group above it. A group over its limit kills processes instead of refusing memory, or throttles them
+until they stall (systemd's MemoryHigh), so the limit must be known before anything is allocated.
 
-On macOS, the whole file cache counts as available.
+On macOS, the whole file cache counts as available. A process's memory there is its physical footprint, which Activity Monitor
+shows: the resident set can lack Metal's buffers, and lacks compressed pages.
 """
 
 from __future__ import annotations
 
 import ctypes
 import mmap
+import os
+import resource
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -20,14 +23,19 @@ from pathlib import Path
 
 import psutil
 
-from meshinfer.base.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
 from meshinfer.base.units import MIB
+from meshinfer.system.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
 
 _UNLIMITED = 2**60
 """Version 1 reports "no limit" as a number near 2**63."""
 _HOST_VM_INFO64, _HOST_VM_INFO64_COUNT = 4, 38
 _FREE, _PURGEABLE, _SPECULATIVE, _FILE_BACKED = 0, 22, 23, 34
 """Positions of page counts among the 32-bit words of `vm_statistics64` (mach/vm_statistics.h)."""
+_STATUS = Path("/proc/self/status")
+_RUSAGE_INFO_V4, _RUSAGE_WORDS = 4, 37
+_FOOTPRINT, _PEAK_FOOTPRINT = 9, 30
+"""Positions among the 64-bit words of `rusage_info_v4` (sys/resource.h)."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def available_bytes() -> int:
@@ -120,3 +128,52 @@ def _number(path: Path) -> int | None:
         return int(path.read_text())
     except (OSError, ValueError):
         return None  # "max", or there is no such file
+
+
+def resident_bytes() -> int:
+    """Memory that this process holds now."""
+    return footprint_bytes(os.getpid()) or psutil.Process().memory_info().rss
+
+
+def peak_resident_bytes() -> int:
+    """The maximum of `resident_bytes` since the process started.
+
+    Linux reports it as VmHWM. Its `ru_maxrss` is no substitute: a child inherits the parent's value across exec.
+    """
+    if footprint := _usage(os.getpid(), _PEAK_FOOTPRINT):
+        return footprint
+    try:
+        for line in _STATUS.read_text().splitlines():
+            if line.startswith("VmHWM:"):
+                return int(line.split()[1]) * 1024
+    except OSError:  # no /proc: macOS
+        pass
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024
+
+
+def footprint_bytes(pid: int) -> int:
+    """The physical footprint of a process on macOS; 0 on other systems, or if the process has ended."""
+    return _usage(pid, _FOOTPRINT)
+
+
+def _usage(pid: int, word: int) -> int:
+    if sys.platform != "darwin":
+        return 0
+    words = (ctypes.c_uint64 * _RUSAGE_WORDS)()
+    try:
+        failed = ctypes.CDLL(None).proc_pid_rusage(pid, _RUSAGE_INFO_V4, words)
+    except (OSError, AttributeError):
+        return 0
+    return 0 if failed else words[word]
+
+
+def map_large_blocks(least_bytes: int = 512 * 1024) -> None:
+    """Have glibc map each large block separately: it then grows without a copy, and returns to the system when it is freed.
+
+    By default glibc soon takes blocks of up to 32 MiB from its heaps. A runner with four sessions then holds 20 to 50 MiB of
+    freed memory between arrays, and an agent copies a growing request body in its event loop.
+    """
+    with suppress(AttributeError):  # another libc
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, least_bytes)
+        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 8 * 1024**2)

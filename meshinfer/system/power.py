@@ -1,23 +1,33 @@
-"""Keeps the machine from idle sleep while this node works. The display still sleeps, and a closed lid still suspends.
+"""Battery, idle sleep and suspend.
 
-The system's own tool holds the assertion while its command runs. That command is `cat` on a pipe from the agent, so the
+A laptop leaves the mesh before its battery runs out. With a few percent left there is time for other nodes to load its layers
+and for responses to end (a minute). Once the machine is asleep, only a failover remains.
+
+While a node works, a sleep assertion prevents idle sleep. The display still sleeps, and a closed lid still suspends. The
+system's own tool holds the assertion while its command runs. That command is `cat` on a pipe from the agent, so the
 assertion ends with the pipe, also when the agent is killed.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Callable
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 
+import psutil
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.models.engine_process import without_secrets
+from meshinfer.system.processes import without_secrets
 
+LOOK_SECONDS = 30.0
+"""A laptop under load loses a percent in a minute or two."""
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 1.0
@@ -32,6 +42,40 @@ _LINUX = (
     # GNOME has an idle timer of its own, which ignores logind's locks.
     ("gnome-session-inhibit", "--inhibit", "suspend", "--app-id", "meshinfer", "--reason", _REASON),
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Battery:
+    percent: float
+    plugged_in: bool
+
+
+def battery() -> Battery | None:
+    """The battery's present state; None if there is none or its driver reports nonsense."""
+    try:
+        seen = psutil.sensors_battery() if hasattr(psutil, "sensors_battery") else None
+    except (OSError, ValueError):  # some drivers report only a part of the values
+        return None
+    if seen is None or not math.isfinite(seen.percent):
+        return None
+    # `power_plugged` is None if psutil cannot tell. Assume a charger then: leaving without need costs the mesh a node.
+    return Battery(seen.percent, seen.power_plugged is not False)
+
+
+async def _read_battery() -> Battery | None:
+    return await trio.to_thread.run_sync(battery)  # some machines ask their firmware, which takes a while
+
+
+async def until_low(percent: float, look: Callable[[], Awaitable[Battery | None]] = _read_battery) -> Battery:
+    """Return once at most `percent` is left and nothing charges it, twice in a row: someone may be moving the plug."""
+    low_before = False
+    while True:
+        seen = await look()
+        is_low = seen is not None and not seen.plugged_in and seen.percent <= percent
+        if seen is not None and is_low and low_before:
+            return seen
+        low_before = is_low
+        await trio.sleep(LOOK_SECONDS)
 
 
 def inhibitors() -> list[tuple[str, ...]]:
@@ -88,3 +132,16 @@ async def stay_awake(
                     await sleep_to_tick(POLL_SECONDS)
                     if is_working():
                         worked_at = trio.current_time()
+
+
+def suspended_seconds() -> float:
+    """Time that this machine has spent suspended since boot. 0.0 on systems that do not report it.
+
+    Python's monotonic clock, and with it every timer, stops during a suspend. So this is the difference between a clock
+    that includes suspends and one that does not (see `man clock_gettime`).
+    """
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)
+    if sys.platform == "darwin":
+        return time.clock_gettime(time.CLOCK_MONOTONIC) - time.clock_gettime(time.CLOCK_UPTIME_RAW)
+    return 0.0

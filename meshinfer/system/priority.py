@@ -1,4 +1,4 @@
-"""Asks Linux for short time slices and a low priority, so that a thread which always has work gives way at once."""
+"""Scheduling priority and time slices, so that background work yields the processor to inference at once."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import platform
 import struct
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
@@ -51,3 +52,14 @@ def has_low_priority() -> bool:
         return int(Path("/proc/self/autogroup").read_bytes().rpartition(b"nice")[2]) > 0
     except (OSError, ValueError):
         return False
+
+
+def lower_priority(nice: int) -> None:
+    """Add `nice` to this process's nice value, if the system allows it. That cannot be undone."""
+    with suppress(OSError):
+        os.nice(nice)
+
+
+def yield_processor() -> None:
+    """Let other threads that are ready run first."""
+    os.sched_yield()

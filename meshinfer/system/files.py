@@ -1,6 +1,6 @@
-"""Atomic, durable file writes, and the limit of open files.
+"""Files: atomic writes, clones, locks, reads and writes at an offset, and the limit of open files.
 
-The content goes to a temporary file, is synced to disk and moved into place in one step. Then the directory is
+In an atomic write, the content goes to a temporary file, is synced to disk and moved into place in one step. Then the directory is
 synced, so that the name survives a power failure too. A crash leaves either the previous state or the new file.
 """
 
@@ -14,8 +14,8 @@ import resource
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 OPEN_FILES = 10240
@@ -29,6 +29,62 @@ def raise_open_files_limit() -> None:
     if soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(ValueError, OSError):  # an administrator has lowered kern.maxfilesperproc
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+@contextmanager
+def fixed_resource_limits() -> Generator[None]:
+    """Ignore attempts of Python code to change this process's limits, such as those of a library while it is imported."""
+    set_limit = resource.setrlimit
+    resource.setrlimit = _leave_limits
+    try:
+        yield
+    finally:
+        resource.setrlimit = set_limit
+
+
+def _leave_limits(_resource: int, _limits: tuple[int, int], /) -> None: ...
+
+
+@contextmanager
+def locked(descriptor: int) -> Generator[None]:
+    """Hold an exclusive advisory lock on an open file. Blocks until other descriptors of the file have released it."""
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    try:
+        yield
+    finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def open_without_links(path: Path) -> int:
+    """Open a file for reading and return its descriptor. Raises OSError, also if `path` is a symbolic link."""
+    return os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+
+
+def descriptor_path(descriptor: int) -> Path:
+    """A path that opens the file of `descriptor`, even if that has no name."""
+    return Path(f"/dev/fd/{descriptor}")
+
+
+def read_into_at(descriptor: int, offset: int, buffer: memoryview) -> bool:
+    """Fill `buffer` from `offset`. Returns False if the file ends too early."""
+    done = 0
+    while done < len(buffer) and (count := os.preadv(descriptor, [buffer[done:]], offset + done)):
+        done += count
+    return done == len(buffer)
+
+
+def read_at(descriptor: int, offset: int, length: int) -> bytes:
+    """Read `length` bytes from `offset`, or fewer if the file ends."""
+    data = os.pread(descriptor, length, offset)
+    while len(data) < length and (more := os.pread(descriptor, length - len(data), offset + len(data))):
+        data += more
+    return data
+
+
+def write_at(descriptor: int, offset: int, data: memoryview) -> None:
+    done = 0
+    while done < len(data):
+        done += os.pwrite(descriptor, data[done:], offset + done)
 
 
 def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> bool:

@@ -1,20 +1,21 @@
-"""How many cores this process may use: a container or a systemd unit may have a share of the machine's."""
+"""The processor: its description, the cores that this process may use, and the time it has waited for them."""
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
-from meshinfer.base.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
+from meshinfer.system.control_groups import MOUNTS, OWN_GROUPS, levels, own_paths
 
 
 def usable_cores() -> int:
-    """Whole cores, at least one."""
+    """Whole cores, at least one. A container or a systemd unit may have only a share of the machine's."""
     cores = psutil.cpu_count() or 1
-    if hasattr(os, "sched_getaffinity"):  # not on macOS
-        cores = min(cores, len(os.sched_getaffinity(0)))
+    if allowed := allowed_cores():
+        cores = min(cores, len(allowed))
     share = group_share()
     return cores if share is None else max(1, min(cores, int(share)))
 
@@ -46,5 +47,27 @@ def _share(text: str) -> float | None:
 def _text(path: Path) -> str:
     try:
         return path.read_text().strip()
+    except OSError:
+        return ""
+
+
+def waited_seconds() -> float:
+    """Total time that this process's live threads have spent in a run queue. 0 on systems other than Linux."""
+    nanoseconds = 0
+    for statistics in Path("/proc/self/task").glob("*/schedstat"):
+        with suppress(OSError, IndexError, ValueError):  # the thread has just ended
+            nanoseconds += int(statistics.read_bytes().split()[1])
+    return nanoseconds / 1e9
+
+
+def allowed_cores() -> set[int] | None:
+    """The numbers of the cores on which this process may run; None on systems without CPU affinity."""
+    return os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else None
+
+
+def cpu_info() -> str:
+    """The text of Linux's `/proc/cpuinfo`; empty on other systems."""
+    try:
+        return Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
