@@ -23,12 +23,11 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshinfer.api.admin.events import EventsApi
-from meshinfer.api.admin.fetching import FetchingApi
 from meshinfer.api.admin.health import HealthApi
 from meshinfer.api.admin.instances import ControlApi
 from meshinfer.api.admin.invitation import InvitationApi
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.pulling import PullingApi
+from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.auth import Guard, require_key
 from meshinfer.api.backend import Backend
@@ -37,11 +36,11 @@ from meshinfer.api.inference import InferenceApi
 from meshinfer.api.models import ModelsApi
 from meshinfer.api.ollama.models import OllamaModelsApi
 from meshinfer.api.page import PageApi
-from meshinfer.api.paths import Paths, not_found, options_response, wrong_method
 from meshinfer.api.protocols import error_body
+from meshinfer.api.routing import Paths, not_found, options_response, wrong_method
 from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
 from meshinfer.api.sign_in import SignInApi
-from meshinfer.api.spec.routes import DescribingApi
+from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.api.sse import to_json
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings

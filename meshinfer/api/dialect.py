@@ -14,7 +14,8 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide
-from meshinfer.wire.requests import FinishReason, Waiting
+from meshinfer.wire.records import LOWEST_LOGPROB
+from meshinfer.wire.requests import FinishReason, Generated, Waiting
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,3 +232,14 @@ class RequestFacts:
 
 Adapter = Callable[[Mapping[str, Any], RequestFacts], tuple[GenerationInput, Dialect]]
 """Parses a request body. Called in a thread, because long conversations take a tenth of a second. Raises BadInput."""
+
+
+def token_logprob(token: Generated, model: TextSide) -> dict[str, Any]:
+    """A token's log-probability, in the format that OpenAI's chat completions and Ollama share."""
+    entry = _entry(token.token_id, token.logprob if token.logprob is not None else LOWEST_LOGPROB, model)
+    return {**entry, "top_logprobs": [_entry(token_id, value, model) for token_id, value in token.top_logprobs]}
+
+
+def _entry(token_id: int, logprob: float, model: TextSide) -> dict[str, Any]:
+    text, data = model.token_text(token_id)
+    return {"token": text, "logprob": max(logprob, LOWEST_LOGPROB), "bytes": list(data) if data else None}

@@ -14,7 +14,7 @@ from starlette.routing import Route
 
 from meshinfer.api.admin.bench import adapt_bench
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.pulling import take_found_model
+from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.recent_requests import RecentRequests, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
@@ -29,7 +29,7 @@ from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.response import GenerationResponse
-from meshinfer.api.tokenising import TokenisingApi
+from meshinfer.api.tokenize import TokenisingApi
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.config import Settings
 from meshinfer.text.library import TextLibrary

@@ -15,7 +15,7 @@ from starlette.routing import Route
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry
-from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.spec.endpoints import described
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.base.ids import ModelId

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass, replace
 
-from meshinfer.api.answer_grammars import grammar_for
-from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.dialect import ExactPrompt, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.exact_prompt import exact_prompt_ids
+from meshinfer.api.structured_output import grammar_for
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
 from meshinfer.text.interface import TextSide
@@ -21,7 +21,7 @@ class Prompt:
     echo: str = ""
     """The text with which its answers begin."""
     grammar: str = ""
-    """What its answers have to match (`answer_grammars`). Empty: anything."""
+    """What its answers have to match (`structured_output`). Empty: anything."""
     dropped_messages: int = 0
 
 
@@ -122,3 +122,31 @@ def _text_of(token_ids: tuple[int, ...], model: TextSide) -> str:
     """The text of a prompt, with the names of special tokens."""
     texts = (model.token_text(token_id) for token_id in token_ids)
     return b"".join(data or name.encode() for name, data in texts).decode("utf-8", "replace")
+
+
+def exact_prompt_ids(prompt: ExactPrompt, model: TextSide, vocab_size: int, seed: int) -> tuple[int, ...]:
+    """The token ids of `prompt`. Call this in a thread, because it takes a millisecond per thousand tokens.
+
+    Unless ids are given, tokens are random, so that benchmark prompts never hit the prefix cache. The same seed gives the
+    same prompt. Special tokens are excluded, because a model may treat the text after them differently.
+
+    Raises:
+        BadParameter: a given id is not in the vocabulary.
+    """
+    for token_id in prompt.token_ids:
+        if token_id >= vocab_size:
+            raise BadParameter(
+                "prompt_ids", f"'prompt_ids' has token {token_id}", expected=f"token ids below {vocab_size}"
+            )
+    return prompt.token_ids or _random_ids(prompt.random_tokens, model, min(vocab_size, model.vocab_size), seed)
+
+
+def _random_ids(count: int, model: TextSide, vocab_size: int, seed: int) -> tuple[int, ...]:
+    dice = random.Random(seed)  # noqa: S311 - for a repeatable prompt, not a secret
+    ids: list[int] = []
+    while len(ids) < count:
+        token_id = dice.randrange(vocab_size)
+        _, data = model.token_text(token_id)
+        if data:  # special tokens have none
+            ids.append(token_id)
+    return tuple(ids)

@@ -14,9 +14,10 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.large_json import parse_in_steps
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput, UnknownModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
+from meshinfer.topology.graph import Topology
 
 # Maximum number of stop strings. OpenAI allows 4, other servers up to 32.
 MAX_STOPS = 32
@@ -186,3 +187,16 @@ def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[
     # gpt-oss reads the first, Qwen and GLM the second, DeepSeek and Granite the third.
     arguments: dict[str, Any] = {} if effort is None else {"reasoning_effort": _EFFORTS[effort]}
     return arguments if thinks is None else {**arguments, "enable_thinking": thinks, "thinking": thinks}
+
+
+def node_named(topology: Topology, text: str, param: str) -> NodeId:
+    """The live node with this id or name.
+
+    Raises:
+        BadParameter: there is none, or several have this name.
+    """
+    matches = [card.node_id for card in topology.nodes if text in (card.node_id, card.name)]
+    if len(matches) != 1:
+        what = f"no live node is called {text[:128]!r}" if not matches else f"{len(matches)} nodes are called {text!r}"
+        raise BadParameter(param, what, expected="a node id, or a name that only one node has", do="GET /topology")
+    return matches[0]

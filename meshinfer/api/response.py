@@ -1,4 +1,4 @@
-"""Sends a generation as an HTTP response, streamed or complete.
+"""Sends HTTP responses: a generation, streamed or complete, or a large JSON value.
 
 The status of a streamed response waits for the first token or error, so that early failures get a proper HTTP status
 and error body. After `api_first_token_wait_seconds` without either (the model is still being placed or loaded, or the
@@ -11,16 +11,19 @@ responses that are not streamed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 import trio
+from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
-from meshinfer.api.disconnecting import cancel_when_client_leaves
 from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, status_of
 from meshinfer.api.generation import Generation
 from meshinfer.api.in_flight import InFlight
+from meshinfer.api.spec.endpoints import JSON
+from meshinfer.api.sse import to_json
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.config import Settings
 from meshinfer.text.completion import TextDelta, ToolCall
@@ -212,3 +215,18 @@ class _Out:
         fields = {"content-type": content_type, **self._headers(), **headers}
         pairs = [(name.encode(), value.encode()) for name, value in fields.items()]
         await self._send({"type": "http.response.start", "status": status, "headers": pairs})
+
+
+async def cancel_when_client_leaves(receive: Receive, scope: trio.CancelScope) -> None:
+    """Wait until the client disconnects, then cancel `scope`. Read the request's body first."""
+    while (await receive())["type"] != "http.disconnect":
+        pass
+    scope.cancel()
+
+
+async def json_made_in_thread(
+    make: Callable[[], Any], status: int = 200, headers: Mapping[str, str] | None = None
+) -> Response:
+    """A JSON response with the result of `make`. Both run in a thread: with hundreds of nodes they take 0.1 s."""
+    body = await trio.to_thread.run_sync(lambda: to_json(make()))
+    return Response(body, status, headers, media_type=JSON)

@@ -43,8 +43,28 @@ from hypercorn.typing import ConnectionState
 from hypercorn.utils import parse_socket_addr
 from starlette.types import ASGIApp
 
-from meshinfer.api.turns import Turns
 from meshinfer.system.sockets import set_send_timeout
+
+AT_ONCE = 4
+"""Tasks that continue in one pass. A request begins in 20 to 30 steps of 0.2 ms, one in each pass, so it meets the beginnings of
+many others. Raising it makes passes longer, and lets nothing begin sooner."""
+
+
+class Turns:
+    """Lets only a few waiting tasks continue in each pass of the event loop.
+
+    Trio runs all ready tasks before it polls for new events. If 512 clients connected or disconnected at once, running
+    streams and the mesh would otherwise wait for all of them.
+    """
+
+    def __init__(self, at_once: int = AT_ONCE) -> None:
+        self._places = trio.Semaphore(at_once)
+
+    async def wait(self) -> None:
+        """Return when it is the turn of this task."""
+        async with self._places:
+            await trio.lowlevel.checkpoint()
+
 
 _log = logging.getLogger("meshinfer.http")
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import typer
@@ -27,16 +28,39 @@ from meshinfer.cli import (
     version,
 )
 from meshinfer.cli.bench.command import bench
-from meshinfer.cli.details import is_verbose
 from meshinfer.cli.doctor.command import doctor
-from meshinfer.cli.options import home_named
-from meshinfer.cli.other_words import COMMANDS, MODELS, advice
-from meshinfer.cli.plain_help import App, PlainGroup
+from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.share.command import share
-from meshinfer.cli.terminal import err, show_error
+from meshinfer.cli.terminal import err, is_verbose, show_error
 
 _UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 """Every invalid command line. typer does not export this class."""
+
+# Commands of Ollama, vLLM, Docker and other tools, and their equivalents here.
+COMMANDS: Mapping[str, str] = {
+    **dict.fromkeys(("ask", "generate", "complete", "prompt", "talk"), "run MODEL"),
+    **dict.fromkeys(("download", "get", "fetch", "install", "add", "create", "import"), "pull MODEL"),
+    **dict.fromkeys(("model", "search"), "models list"),
+    **dict.fromkeys(("remove", "delete", "uninstall"), "rm MODEL"),
+    **dict.fromkeys(("nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
+    **dict.fromkeys(("server", "start", "daemon", "agent", "api", "node"), "up"),
+    **dict.fromkeys(("settings", "configure", "set"), "config"),
+    **dict.fromkeys(("kill", "quit", "exit", "shutdown", "down"), "leave"),
+    **dict.fromkeys(("pair", "login", "signin"), "join CODE"),
+    **dict.fromkeys(("code", "token", "key"), "invite"),
+    **dict.fromkeys(("benchmark", "measure"), "bench MODEL"),
+    **dict.fromkeys(("preview", "place"), "plan MODEL"),
+    "help": "--help",
+}
+MODELS: Mapping[str, str] = {
+    **dict.fromkeys(("search", "info"), "models list"),
+    **dict.fromkeys(("add", "get", "download", "fetch", "install", "create", "import"), "models pull MODEL"),
+    **dict.fromkeys(("remove", "delete", "uninstall"), "models rm MODEL"),
+    "ps": "ps",
+    "show": "show MODEL",
+    "load": "load MODEL",
+    "unload": "unload MODEL",
+}
 
 
 class _UnknownCommand(MeshinferError):
@@ -135,3 +159,18 @@ app.command(rich_help_panel="The mesh")(load.load)
 app.command(rich_help_panel="The mesh")(unload.unload)
 app.command(rich_help_panel="Other")(simulate.simulate)
 app.command(rich_help_panel="Other")(version.version)
+
+
+def advice(words: Mapping[str, str], typed: Sequence[str]) -> str:
+    """What to type instead of the unknown command `typed[0]` with its arguments; "" if it is not in `words`."""
+    name, *arguments = typed
+    ours = words.get(name.lower())
+    if ours is None:
+        return ""
+    command, _, value = ours.partition(" MODEL")
+    if ours.endswith(" MODEL"):
+        given = [each for each in arguments if not each.startswith("-")]
+        command += f" {shlex.join(given)}" if given else " MODEL"
+    else:
+        command += value
+    return f"use `meshinfer {command}`"

@@ -1,11 +1,25 @@
 """`meshinfer chat` and `meshinfer run`: ask one question, or hold a conversation.
 
 `run` first provides what is missing: it starts the agent and pulls the model.
+
+Standard input can hold a text to ask about:
+
+    cat report.txt | meshinfer chat MODEL "Summarise this."      text, then question
+    meshinfer chat MODEL - < question.txt                        text alone
+    while read -r line; do meshinfer chat MODEL "$line"; done < questions.txt
+                                                                 not read: the file belongs to the loop
+
+Programs often start commands with a pipe that stays open and silent. So if there is a question, input must begin within
+SILENT_SECONDS. After `-` there is no time limit.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import stat
+import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,21 +27,9 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.cli.answers import (
-    CONTINUATION_TOKENS,
-    REPAIR,
-    Answer,
-    Dials,
-    Message,
-    Page,
-    ask_model,
-    keep_loaded,
-    reserve,
-    show_answer,
-    terminal_page,
-)
-from meshinfer.cli.asked_agent import agent_url, mesh_model
-from meshinfer.cli.completion import runnable_models
+from meshinfer.base.decoding import decode_text
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_lookup import agent_url, mesh_model
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -40,8 +42,22 @@ from meshinfer.cli.options import (
     model_or_path,
     time_limit,
 )
-from meshinfer.cli.piped_text import whole_question
-from meshinfer.cli.terminal import print_json
+from meshinfer.cli.shell_completion import runnable_models
+from meshinfer.cli.streaming import (
+    CONTINUATION_TOKENS,
+    REPAIR,
+    Answer,
+    Dials,
+    Message,
+    Page,
+    ask_model,
+    keep_loaded,
+    reserve,
+    show_answer,
+    terminal_page,
+)
+from meshinfer.cli.terminal import err, print_json
+from meshinfer.system.terminal import has_input
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -79,6 +95,9 @@ _KeepAlive = Annotated[
         help="Unload the model after this time without requests, such as 5m. 0: after the answer. -1: no limit.",
     ),
 ]
+
+SILENT_SECONDS = 10.0
+_STDIN = "-"
 
 
 def chat(
@@ -135,7 +154,7 @@ def run(
     keep_alive: _KeepAlive = None,
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
-    from meshinfer.cli.providing import preload, provide_agent, provide_model
+    from meshinfer.cli.autostart import preload, provide_agent, provide_model
 
     options = _format_options(answer_format)
     only_loads = prompt == [""]  # as in Ollama
@@ -171,7 +190,7 @@ def _talk(
 ) -> None:
     messages: list[Message] = [{"role": "system", "content": system}] if system else []
     if question is None:
-        from meshinfer.cli.conversation import converse
+        from meshinfer.cli.repl import converse
 
         converse(dials, messages, home, verbose=verbose)
         return
@@ -180,3 +199,61 @@ def _talk(
         print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))
     else:
         show_answer(dials, messages, terminal_page())
+
+
+def whole_question(words: Sequence[str]) -> str | None:
+    """What to ask: the arguments and piped text. None if there is neither, and a person at the terminal.
+
+    Raises:
+        BadInput: there is nothing to ask, or standard input is not text.
+    """
+    asked = [_text(os.fsencode(word), "the question") for word in words]
+    reads_stdin = _STDIN in (asked[:1] + asked[-1:])
+    if reads_stdin:
+        asked = asked[1:] if asked[0] == _STDIN else asked[:-1]
+    question = " ".join(asked)
+    if reads_stdin or not question:
+        if not reads_stdin and sys.stdin.isatty():
+            return None
+        piped = _read()
+    else:
+        piped = _read() if _brings_text() else ""
+    parts = [part for part in (piped.rstrip("\n") if question else piped, question) if part.strip()]
+    if not parts:
+        raise BadInput(
+            "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
+        )
+    return "\n\n".join(parts)
+
+
+def _brings_text() -> bool:
+    """Whether standard input has a text for the question."""
+    try:
+        number = sys.stdin.fileno()
+        kind = os.fstat(number).st_mode
+    except (OSError, ValueError, AttributeError):  # closed, or replaced by a program that calls us
+        return sys.stdin is not None and not sys.stdin.closed
+    if stat.S_ISREG(kind):
+        return os.lseek(number, 0, os.SEEK_CUR) == 0
+    if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):  # a terminal or /dev/null
+        return False
+    ready = has_input(number, SILENT_SECONDS)
+    if not ready:
+        err.print(
+            f"Standard input was silent for {SILENT_SECONDS:.0f} s: asking without it. "
+            "`meshinfer chat MODEL - QUESTION` waits for it.",
+            style="yellow",
+            soft_wrap=True,
+        )
+    return bool(ready)
+
+
+def _read() -> str:
+    return _text(sys.stdin.buffer.read(), "standard input")
+
+
+def _text(content: bytes, what: str) -> str:
+    text = decode_text(content)
+    if "\0" in text:
+        raise BadInput(f"{what} is not text", do="extract its text first, for example with `pdftotext`")
+    return text

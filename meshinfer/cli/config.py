@@ -14,10 +14,7 @@ from rich.text import Text
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.hints import with_home
-from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
-from meshinfer.cli.pins import models_to_pin
-from meshinfer.cli.plain_help import App
+from meshinfer.cli.options import App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings import (
     SECRETS,
     descriptions,
@@ -25,6 +22,7 @@ from meshinfer.cli.settings import (
     format_value,
     kinds,
     memory_shortage,
+    models_to_pin,
     parse_value,
     shown_name,
 )
@@ -38,7 +36,7 @@ from meshinfer.cli.settings_file import (
     store,
     written_text,
 )
-from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.config import Settings
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast

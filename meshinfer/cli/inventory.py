@@ -11,9 +11,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids, usable_context
-from meshinfer.cli.completion import mesh_models
-from meshinfer.cli.hints import with_home
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids, usable_context
 from meshinfer.cli.load import cache_tokens, is_answering
 from meshinfer.cli.models import remove_model, store_of
 from meshinfer.cli.options import (
@@ -27,8 +25,9 @@ from meshinfer.cli.options import (
     model_name,
 )
 from meshinfer.cli.plan import route
+from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.status import name_of
-from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -153,7 +152,7 @@ def show(
 ) -> None:
     """Show a model's architecture, size, context and capabilities. Starts the agent in the background if none runs."""
     from meshinfer.cli.agent_client import post
-    from meshinfer.cli.providing import provide_agent
+    from meshinfer.cli.autostart import provide_agent
 
     asked = {"template": template, "parameters": parameters, "modelfile": modelfile, "json": as_json}
     chosen = [name for name, is_asked in asked.items() if is_asked]

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput, PeerLost, Refused
-from meshinfer.cli.asked_agent import agent_url, mesh_model
+from meshinfer.cli.agent_lookup import agent_url, mesh_model
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,

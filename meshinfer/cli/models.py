@@ -14,18 +14,18 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url
-from meshinfer.cli.completion import known_models
+from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
+    App,
     HomeOption,
     JsonOption,
     ModelArgument,
     home_or_default,
     reads,
 )
-from meshinfer.cli.plain_help import App
+from meshinfer.cli.shell_completion import known_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.cli.transfers import transfer_text
 
@@ -184,7 +184,7 @@ def pull_model(
     If the agent runs and another node has the model, its files come from there. Those that Ollama, LM Studio or the hub's
     cache hold are not downloaded again. A stored model is replaced if its source has changed.
     """
-    from meshinfer.cli.providing import model_to_pull
+    from meshinfer.cli.autostart import model_to_pull
 
     place, what = home_or_default(home), model_to_pull(what, home, api_key)
     if spread:

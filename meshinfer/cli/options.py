@@ -8,19 +8,58 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 from urllib.parse import urlsplit
 
 import typer
+from typer.core import TyperCommand, TyperGroup
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
-from meshinfer.cli.completion import mesh_models
-from meshinfer.cli.details import show_details
 from meshinfer.cli.settings import seconds_or_zero
 from meshinfer.cli.settings_file import stored_api_key
+from meshinfer.cli.shell_completion import mesh_models
+from meshinfer.cli.terminal import show_details
 from meshinfer.config import default_home
+
+
+class App(typer.Typer):
+    """Commands whose help omits the types that typer adds: `--json` for `--json <bool>`, `MODEL` for `{MODEL}`."""
+
+    def command(self, name: str | None = None, **settings: Any) -> Any:
+        return super().command(name, cls=PlainCommand, **settings)
+
+
+class PlainCommand(TyperCommand):
+    """One command."""
+
+    def get_params(self, ctx: Any) -> Any:
+        return _without_types(super().get_params(ctx))
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
+
+
+class PlainGroup(TyperGroup):
+    """A command with commands of its own."""
+
+    def get_params(self, ctx: Any) -> Any:
+        return _without_types(super().get_params(ctx))
+
+
+def _without_types(parameters: Any) -> Any:
+    for each in parameters:
+        if each.param_type_name == "argument":
+            each.display_type_rich = _nothing
+        elif each.metavar is None:
+            each.metavar = "" if each.is_flag or each.count else "N"
+    return parameters
+
+
+def _nothing(ctx: Any) -> None:
+    """The type of an argument, for its help."""
+
 
 Value = TypeVar("Value")
 

@@ -12,8 +12,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
-from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
-from meshinfer.cli.hints import with_home
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import (
     ActivationsOption,
@@ -30,7 +29,7 @@ from meshinfer.cli.options import (
     VerboseOption,
 )
 from meshinfer.cli.status import lost_with, name_of
-from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import plistlib
 import shutil
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,9 +17,7 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
-from meshinfer.cli.options import HomeOption, home_or_default
-from meshinfer.cli.plain_help import App
-from meshinfer.cli.service_files import LABEL, STOP_SECONDS, carried, launchd_agent, systemd_unit
+from meshinfer.cli.options import App, HomeOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.host import is_macos, user_id
@@ -29,6 +28,12 @@ app = App(help="Run the agent in the background, from login on.", no_args_is_hel
 
 _LOOK_SECONDS = 0.5
 _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a terminal multiplexer such as tmux"
+
+LABEL = "meshinfer"
+STOP_SECONDS = 100
+"""An agent that leaves hands its layers over and finishes its answers, for 90 s at most (`cli/up.py`)."""
+_LATER_SECONDS = 10
+_CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
 class _Manager(ABC):
@@ -239,3 +244,62 @@ def status() -> None:
     err.print(f"Its log: {manager.log}", soft_wrap=True)
     if not runs:
         raise typer.Exit(1)
+
+
+def carried(environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that the agent reads. A service gets none of a terminal's otherwise."""
+    return {
+        name: value
+        for name, value in sorted(environment.items())
+        if (name.startswith(("MESHINFER_", "HF_")) and name != "MESHINFER_API") or name.upper() in _CARRIED
+    }
+
+
+def systemd_unit(command: Sequence[str], environment: Mapping[str, str]) -> str:
+    """A user unit. Raises BadInput if a value has a line break."""
+    variables = "".join(f"Environment={_quoted(f'{name}={value}')}\n" for name, value in environment.items())
+    # Of a `$` in a command, systemd would make a variable.
+    words = " ".join(_quoted(word).replace("$", "$$") for word in command)
+    return f"""\
+[Unit]
+Description=meshinfer agent: language models on several laptops
+StartLimitIntervalSec=300
+StartLimitBurst=5
+
+[Service]
+ExecStart={words}
+{variables}Restart=on-failure
+RestartSec={_LATER_SECONDS}
+# Only the agent is asked to end: its runners serve until other nodes have their layers.
+KillMode=mixed
+TimeoutStopSec={STOP_SECONDS}
+
+[Install]
+WantedBy=default.target
+"""
+
+
+def _quoted(word: str) -> str:
+    if any(not char.isprintable() for char in word):
+        raise BadInput(f"{word!r} has a character that a service's file cannot hold", expected="one line of text")
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'
+
+
+def launchd_agent(command: Sequence[str], environment: Mapping[str, str], log: Path) -> bytes:
+    """A property list for `~/Library/LaunchAgents`."""
+    return plistlib.dumps(
+        {
+            "Label": LABEL,
+            "ProgramArguments": list(command),
+            "EnvironmentVariables": dict(environment),
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": _LATER_SECONDS,
+            "ExitTimeOut": STOP_SECONDS,
+            "ProcessType": "Interactive",  # otherwise macOS slows it down as a background job
+            "StandardOutPath": str(log),
+            "StandardErrorPath": str(log),
+        },
+        sort_keys=False,
+    )

@@ -9,14 +9,17 @@ import inspect
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes, parse_bytes, parse_memory, parse_time_limit
+from meshinfer.cli.terminal import err, with_home
 from meshinfer.config import Settings
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -54,6 +57,8 @@ _RANGES: Mapping[str, tuple[float, float]] = {
 }
 """Inclusive limits. Other numbers only have to be finite and not negative."""
 _SWITCH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 
 @functools.cache
@@ -255,3 +260,37 @@ def _peer(text: str) -> str:
 def _wrong(field: str, text: str, expected: str) -> BadInput:
     value = "this value" if field in SECRETS else repr(text[:64])
     return BadInput(f"{shown_name(field)} cannot be {value}", expected=expected)
+
+
+def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
+    """The ids of these models. A partial name matches only this node's models, since the mesh is not known yet.
+
+    Prints a warning for each unknown name. It is kept, because another node may have that model.
+
+    Raises:
+        MeshinferError: a name is invalid or ambiguous.
+    """
+    if not names:
+        return []
+    from meshinfer.cli.model_choice import id_or_name, model_among
+    from meshinfer.models.catalogue import KNOWN
+
+    held = _held(home)
+    models = list(dict.fromkeys(parse_model_id(model_among(id_or_name(name), held)) for name in names))
+    known = {*held, *(each.model_id for each in KNOWN)}
+    for model in models:
+        if model not in known:
+            warning = (
+                f"{model} matches no model of this node or the catalogue, so it pins only a model with exactly this "
+                "name. `meshinfer list` shows the names."
+            )
+            err.print(with_home(warning, home), style="yellow", soft_wrap=True)
+    return models
+
+
+def _held(home: Path | None) -> list[ModelId]:
+    from meshinfer.cli.models import store_of
+
+    with suppress(BadInput):  # `config set` also works while the settings file has a mistake
+        return [each.model_id for each in store_of(home).held()]
+    return []

@@ -11,12 +11,10 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
-from meshinfer.cli.asked_agent import agent_url
-from meshinfer.cli.details import without_details
-from meshinfer.cli.hints import with_home
+from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
-from meshinfer.cli.terminal import Table, out, print_json, printable
+from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
 from meshinfer.cli.transfers import transfer_text
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast

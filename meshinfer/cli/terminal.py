@@ -1,28 +1,57 @@
-"""Output of all commands: results on standard output, everything else on standard error."""
+"""Output of all commands: results on standard output, everything else on standard error.
+
+Errors are adapted for display in two ways:
+
+- Each command in backticks gets the user's `--home` option, so that it can be pasted; other packages do not know how the
+  home was chosen. Commands for other machines stay unchanged. The words after them identify them:
+  "`meshinfer models pull x` on a node", "the code that `meshinfer invite` prints there".
+- Seats, epochs and instance ids are hidden unless `--verbose` is given. Errors between nodes contain them because logs
+  need them, and such an error can reach a user through any command, also from a node of another version.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import sys
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import rich.table
+import typer
 from rich.console import Console, ConsoleDimensions, RenderableType
 from rich.measure import Measurement
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.cli.details import without_details
-from meshinfer.cli.hints import with_home
+from meshinfer.config import default_home
 
 _UNFOLDED_COLUMNS = 10_000
 """The width of output that is no terminal. Programs such as grep work on lines, so nothing is folded there."""
 
 _FOLDED_COLUMNS = 24
 """The least width of a column of text. In a narrower one, most lines would have a single word."""
+
+_COMMAND_HERE = re.compile(r"`(meshinfer [^`]+)`(?! (?:\w+ )?(?:on|there)\b)")
+
+_VERBOSE = "meshinfer.verbose"
+_INSTANCE = r"instance '?[0-9a-f]{16}'?(?: epoch \d+)?"
+_WORDINGS = tuple(
+    (re.compile(rf"(?<![\w/.-])(?:{pattern})(?![\w/-])"), wording)
+    for pattern, wording in (
+        (rf"no seat \d+ of {_INSTANCE}", "no part of the model"),
+        (rf"seat \d+(?: of {_INSTANCE})?", "a part of the model"),
+        (rf"no {_INSTANCE}", "the model is not loaded"),
+        (rf"(?:an )?epoch (?:above )?\d+(?: of {_INSTANCE})?|an epoch", "a placement"),
+        (rf"{_INSTANCE}|(?:the|this) instance", "the model"),
+        (r"(?:higher|newer) epoch", "newer placement"),
+        (r"that seat", "those layers"),
+        (r"seats", "layers"),
+    )
+)
 
 
 class _Output(Console):
@@ -138,3 +167,40 @@ def print_json(value: Any) -> None:
     """Print `value` as one indented JSON document, without wrapping or colours."""
     # Other encodings would replace characters by `?`; escapes keep them.
     out.file.write(json.dumps(value, indent=2, ensure_ascii=out.encoding != "utf-8") + "\n")
+
+
+def home_option(home: Path | None) -> str:
+    """` --home DIRECTORY`, or "" for the default home."""
+    meant = home and home.expanduser().absolute()
+    return "" if meant in (None, default_home().absolute()) else f" --home {shlex.quote(str(meant))}"
+
+
+def with_home(text: str, home: Path | None) -> str:
+    """`text` with the option for `home` in its commands."""
+    option = home_option(home)
+
+    def add_option(found: re.Match[str]) -> str:
+        commands = found[1]
+        if " --home " in commands or " --api " in commands:
+            return found[0]
+        return f"`{commands.replace(' && ', f'{option} && ')}{option}`"
+
+    return _COMMAND_HERE.sub(add_option, text) if option else text
+
+
+def show_details(context: typer.Context, verbose: bool) -> bool:
+    """The callback of `--verbose`: remembers it for the handler of errors."""
+    context.meta[_VERBOSE] = verbose
+    return verbose
+
+
+def is_verbose(context: typer.Context) -> bool:
+    """Whether the command was given `--verbose`."""
+    return bool(context.meta.get(_VERBOSE))
+
+
+def without_details(text: str) -> str:
+    """`text` in terms of models and layers."""
+    for pattern, wording in _WORDINGS:
+        text = pattern.sub(wording, text)
+    return text

@@ -10,8 +10,7 @@ import typer
 
 from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.asked_agent import agent_url, mesh_model, mesh_model_ids
-from meshinfer.cli.completion import mesh_models
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -21,6 +20,7 @@ from meshinfer.cli.options import (
     VerboseOption,
     model_name,
 )
+from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import err, print_json
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast

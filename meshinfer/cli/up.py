@@ -27,9 +27,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, only_error_in
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.details import without_details
-from meshinfer.cli.hints import home_option, with_home
-from meshinfer.cli.membership import print_invitation, warn_of_wsl_nat
+from meshinfer.cli.join import print_invitation, warn_of_wsl_nat
 from meshinfer.cli.options import (
     HomeOption,
     host_name,
@@ -39,10 +37,9 @@ from meshinfer.cli.options import (
     time_setting,
     web_origin,
 )
-from meshinfer.cli.pins import models_to_pin
-from meshinfer.cli.settings import memory_shortage, with_values
+from meshinfer.cli.settings import memory_shortage, models_to_pin, with_values
 from meshinfer.cli.settings_file import settings_of, store
-from meshinfer.cli.terminal import Steps, err, out
+from meshinfer.cli.terminal import Steps, err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals
 

@@ -4,7 +4,7 @@
 because a character may be incomplete, or a text may begin a marker or a stop string. The tokens of `TextDelta` lag as
 well, so that log-probabilities do not reveal text that a stop string cuts off.
 
-A token passes three steps: the detokeniser makes text of it, `marked_parts` or `channel_parts` finds out what the text belongs
+A token passes three steps: the detokeniser makes text of it, `reasoning` or `harmony` finds out what the text belongs
 to, and `stop_strings` ends the text for the reader.
 """
 
@@ -14,10 +14,9 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from meshinfer.text.answer_parts import AnswerPart, AnswerPiece
-from meshinfer.text.channel_parts import ChannelParts
+from meshinfer.text.harmony import ChannelParts
 from meshinfer.text.interface import TextSide
-from meshinfer.text.marked_parts import MarkedParts, Markers
+from meshinfer.text.reasoning import AnswerPart, AnswerPiece, MarkedParts, Markers
 from meshinfer.text.stop_strings import StopScanner
 from meshinfer.text.tool_calls.parser import Definitions, ToolCall
 from meshinfer.wire.requests import Generated

@@ -1,8 +1,14 @@
-"""Reads the text files of a model, with errors that name the file."""
+"""Reads a model's text files, with errors that name the file, and finds its chat templates.
+
+A template in a separate file takes precedence over a setting, as in transformers. A model may have several named
+templates: `tool_use` is for conversations with tools, `default` for the others.
+"""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
@@ -12,6 +18,9 @@ from meshinfer.base.units import MIB, format_bytes
 
 MAX_FILE_BYTES = 256 * MIB
 """The largest published tokenizer.json has 34 MB (256,000 tokens and their merges)."""
+
+OTHER_TEMPLATES = "additional_chat_templates"
+"""The folder in which transformers keeps all named templates but the default one."""
 
 
 def read_text(path: Path) -> str | None:
@@ -55,3 +64,45 @@ def tokenizer_time(directory: Path) -> int:
         return (directory / "tokenizer.json").stat().st_mtime_ns
     except OSError:  # who loads it reports what is wrong
         return 0
+
+
+@dataclass(frozen=True, slots=True)
+class TemplateSources:
+    """The Jinja programs of one model."""
+
+    chat: str | None
+    tools: str | None
+    """For conversations with tools; None if `chat` covers them."""
+
+
+def template_sources(directory: Path, tokenizer_config: Mapping[str, Any]) -> TemplateSources:
+    """The chat templates of the model in `directory`.
+
+    Raises:
+        CorruptModel: a file is unreadable or malformed.
+    """
+    found = _by_name(tokenizer_config.get("chat_template"))
+    if not found:
+        found = _by_name(read_object(directory / "chat_template.json").get("chat_template"))
+    own_file = read_text(directory / "chat_template.jinja")
+    if own_file:
+        found = {"default": own_file}
+    tools = read_text(directory / OTHER_TEMPLATES / "tool_use.jinja") or found.get("tool_use")
+    # A model may name its only template otherwise.
+    chat = found.get("default") or next((source for name, source in found.items() if name != "tool_use"), None)
+    return TemplateSources(chat or tools, tools)
+
+
+def _by_name(setting: Any) -> dict[str, str]:
+    if isinstance(setting, str):
+        setting = {"default": setting}
+    if isinstance(setting, list):  # [{"name": …, "template": …}]
+        entries = [cast("dict[str, Any]", entry) for entry in cast("list[Any]", setting) if isinstance(entry, dict)]
+        setting = {entry.get("name"): entry.get("template") for entry in entries}
+    if not isinstance(setting, dict):
+        return {}
+    named = cast("dict[Any, Any]", setting)
+    # A template that was copied from a file may have its byte order mark.
+    return {
+        str(name): source.removeprefix("\ufeff") for name, source in named.items() if isinstance(source, str) and source
+    }

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from meshinfer.text.detokeniser import Detokeniser, TokenBytes
+from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.tool_calls.formats import CallFormat
 
 _MARKER_TOKENS = 16

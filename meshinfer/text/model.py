@@ -35,12 +35,12 @@ from tokenizers import AddedToken, Tokenizer
 
 from meshinfer.base.errors import NoChatTemplate
 from meshinfer.models.context import longest_context
-from meshinfer.text.channel_parts import answers_in_channels
-from meshinfer.text.chat_template import ChatTemplate, Shield, Template
+from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template, render_adapted
-from meshinfer.text.detokeniser import TokenBytes
+from meshinfer.text.detokenizer import TokenBytes
 from meshinfer.text.encoding import encode, refuse_too_long
-from meshinfer.text.files import read_object
+from meshinfer.text.files import read_object, template_sources
+from meshinfer.text.harmony import answers_in_channels
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import TextSide
 from meshinfer.text.mlx_lm_files import (
@@ -51,13 +51,10 @@ from meshinfer.text.mlx_lm_files import (
     structural_markers,
     tokenizer_defaults,
 )
-from meshinfer.text.template_files import template_sources
 from meshinfer.text.tokenizer import load_tokenizer
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
-from meshinfer.text.tool_calls.linking import link_calls
 from meshinfer.text.tool_calls.own_formats import own_format
-from meshinfer.text.tool_calls.turns import ToolTurns, written_calls
-from meshinfer.text.word_finder import WordFinder
+from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
 from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from meshinfer.api.clients import CLIENTS
 from meshinfer.cli.app import app
-from meshinfer.cli.coding_agents import CODING_AGENTS, Served
+from meshinfer.cli.launch import CODING_AGENTS, Served
 
 CODING_AGENT = f"""#!{sys.executable}
 import json, os, sys

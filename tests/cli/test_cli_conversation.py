@@ -15,9 +15,9 @@ import pytest
 from scripted_agent import ScriptedAgent
 
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
-from meshinfer.cli.answers import Answer, Dials, Page
-from meshinfer.cli.conversation import PARAMETERS, Conversation
 from meshinfer.cli.line_editor import PrivateHistory
+from meshinfer.cli.repl import PARAMETERS, Conversation
+from meshinfer.cli.streaming import Answer, Dials, Page
 
 CHAT = "/v1/chat/completions"
 
@@ -87,7 +87,7 @@ def test_ctrl_c_stops_the_answer_and_keeps_its_text(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("meshinfer.cli.conversation.terminal_page", lambda: Page(interrupt))
+        patch.setattr("meshinfer.cli.repl.terminal_page", lambda: Page(interrupt))
         assert talk.handle("one")
 
     assert said(talk, agent, "two")[1] == ["one", "Fine.", "two"]

@@ -8,7 +8,7 @@ from scripted_agent import ScriptedAgent
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.cli.hints import home_option, with_home
+from meshinfer.cli.terminal import home_option, with_home
 from meshinfer.cli.up import _Formatter
 from meshinfer.config import default_home
 from meshinfer.transport.home_lock import note_api, one_agent

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.types import Message
 
 from meshinfer.api import body
-from meshinfer.api.json_response import json_made_in_thread
+from meshinfer.api.response import json_made_in_thread
 
 
 def _request(content: bytes) -> Request:

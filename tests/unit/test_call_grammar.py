@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 
-from meshinfer.text.grammar.lark import Lark
+from meshinfer.text.grammar.compiler import Lark
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
 from meshinfer.text.tool_calls.grammar import call_rules
 

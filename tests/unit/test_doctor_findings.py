@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from meshinfer.api.admin.recent_warnings import KEPT_WARNINGS, RecentWarnings
-from meshinfer.cli.doctor.machine import clock, disk, settings, versions
+from meshinfer.cli.doctor.machine import clock, disk, minutes_of_gnome, minutes_of_macos, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
-from meshinfer.cli.doctor.power import minutes_of_gnome, minutes_of_macos
 from meshinfer.mesh.lan_access import REFUSED, advice
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 

@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer
 from meshinfer.text.completion import TextAnswer
-from meshinfer.text.detokeniser import Detokeniser, TokenBytes
+from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
 

@@ -10,11 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.testing.text import tiny_tokenizer
-from meshinfer.text import word_finder
-from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text import chat_template as word_finder
+from meshinfer.text.chat_template import ChatTemplate, WordFinder
 from meshinfer.text.encoding import PIECE_CHARS, PromptTooLong
 from meshinfer.text.model import TextModel
-from meshinfer.text.word_finder import WordFinder
 
 TEMPLATE = ChatTemplate("{% for m in messages %}{{ m.content }}{% endfor %}", {}, datetime.now)
 MODEL = TextModel(tiny_tokenizer(), TEMPLATE, {}, (), None, "secret")

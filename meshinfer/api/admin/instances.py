@@ -20,7 +20,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.node_names import node_named
+from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.api.admin.previews import (
     declined_to_json,
@@ -30,7 +30,6 @@ from meshinfer.api.admin.previews import (
     preview_to_json,
     refusal_to_json,
 )
-from meshinfer.api.admin.pulling import take_found_model
 from meshinfer.api.admin.schemas import (
     DeletedInstance,
     ForgottenLoad,
@@ -46,9 +45,10 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
-from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.models import entry_to_json
+from meshinfer.api.request_fields import node_named
+from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.spec.endpoints import described
 from meshinfer.api.validation import bad_parameter, what_is
 from meshinfer.base.errors import (

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from meshinfer.api.admin.instances import instance_to_json
-from meshinfer.api.admin.pulling import pull_json
+from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.models import entry_to_json

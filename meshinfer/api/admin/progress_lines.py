@@ -8,8 +8,8 @@ from typing import Any
 import trio
 from starlette.types import Receive, Scope, Send
 
-from meshinfer.api.disconnecting import cancel_when_client_leaves
 from meshinfer.api.errors import headers_of, openai_body, status_of
+from meshinfer.api.response import cancel_when_client_leaves
 from meshinfer.api.sse import to_json
 from meshinfer.base.errors import MeshinferError
 

@@ -15,17 +15,17 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from typing_extensions import TypedDict
 
-from meshinfer.api.admin.pulling import delete_model, follow_pull, model_to_pull, take_found_model
+from meshinfer.api.admin.models import delete_model, follow_pull, model_to_pull, take_found_model
 from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, ollama_body
-from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 - a public name of this module
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.request_fields import model_id_of
+from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.spec.endpoints import JSON, LINES, described
 from meshinfer.api.validation import what_is
 from meshinfer.base.errors import BadInput
@@ -36,9 +36,8 @@ from meshinfer.models.ollama_names import LATEST
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
-from meshinfer.text.files import read_object
+from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
-from meshinfer.text.template_files import template_sources
 
 VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients refuse servers with a lower one than they know; VS Code wants 0.6.4."""

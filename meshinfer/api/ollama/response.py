@@ -22,6 +22,7 @@ from meshinfer.api.dialect import (
     TextPiece,
     Timing,
     Usage,
+    token_logprob,
 )
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.ollama.request import (
@@ -36,7 +37,6 @@ from meshinfer.api.openai.tools import call_json
 from meshinfer.api.spec.endpoints import JSON, LINES, described
 from meshinfer.api.spec.generation_schemas import OllamaChat, OllamaText
 from meshinfer.api.sse import to_json
-from meshinfer.api.token_logprobs import token_logprob
 from meshinfer.api.truncation import without_oldest
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import TextDelta, ToolCall

@@ -24,6 +24,7 @@ from meshinfer.api.dialect import (
     Timing,
     Tools,
     Usage,
+    token_logprob,
 )
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.openai.fields import supported_fields
@@ -52,7 +53,6 @@ from meshinfer.api.request_fields import (
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
 from meshinfer.api.sse import to_json
-from meshinfer.api.token_logprobs import token_logprob
 from meshinfer.api.validation import bad_parameter
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide

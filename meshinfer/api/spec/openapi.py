@@ -1,4 +1,4 @@
-"""Describes the HTTP API as an OpenAPI 3.1 document. Pure.
+"""GET /openapi.json: the HTTP API as an OpenAPI 3.1 document, which the page at /docs displays.
 
 Everything comes from what serves the requests:
 
@@ -6,7 +6,7 @@ Everything comes from what serves the requests:
 |--------------------------|-----------------------------------------------|
 | paths and methods        | the routes                                    |
 | summaries                | the first paragraphs of endpoints' docstrings |
-| bodies, queries, answers | the types in `description.described`          |
+| bodies, queries, answers | the types in `endpoints.described`            |
 | errors, sections         | `protocols.PROTOCOLS`                         |
 """
 
@@ -17,6 +17,9 @@ from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 from typing import Any
 
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
 from starlette.routing import Route
 
 import meshinfer
@@ -24,6 +27,7 @@ from meshinfer.api.auth import is_open
 from meshinfer.api.protocols import KEY_HEADERS, PROTOCOLS, protocol_of
 from meshinfer.api.spec.endpoints import JSON, Description, description_of
 from meshinfer.api.spec.schemas import REFERENCE, Schemas
+from meshinfer.api.sse import to_json
 
 _PARAMETER = re.compile(r"{(\w+)(?::\w+)?}")
 
@@ -122,3 +126,26 @@ def _tag(path: str) -> str:
         return "page"
     protocol = protocol_of(path).name
     return protocol if protocol != "OpenAI" or path.startswith("/v1/") else "mesh"
+
+
+class DescribingApi:
+    """Makes the description at the first request, in a thread, because it takes a tenth of a second."""
+
+    def __init__(self, *, needs_key: bool) -> None:
+        self._needs_key = needs_key
+        self._document = b""
+        self._making = trio.Lock()
+
+    def routes(self) -> list[Route]:
+        return [Route("/openapi.json", self._describe)]
+
+    async def _describe(self, request: Request) -> Response:
+        """This description of the API."""
+        async with self._making:
+            if not self._document:
+                routes = [route for route in request.app.routes if isinstance(route, Route)]
+                self._document = await trio.to_thread.run_sync(self._make, routes)
+        return Response(self._document, media_type=JSON, headers={"cache-control": "no-cache"})
+
+    def _make(self, routes: list[Route]) -> bytes:
+        return to_json(document(routes, needs_key=self._needs_key))

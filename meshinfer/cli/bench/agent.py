@@ -55,7 +55,7 @@ def agent_for(
 
 
 def _running(api: str | None, home: Path | None, api_key: str) -> str | None:
-    """The URL of a running agent; None if none runs. The order is that of `asked_agent.agent_url`."""
+    """The URL of a running agent; None if none runs. The order is that of `agent_lookup.agent_url`."""
     if api:
         get(api, api_key, "/node_id")
         return api

@@ -161,7 +161,7 @@ def _measure(
     where: tuple[str | None, Path | None, str],
     tell: Callable[[str], None],
 ) -> list[Report]:
-    from meshinfer.cli.asked_agent import mesh_model
+    from meshinfer.cli.agent_lookup import mesh_model
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.measuring import Measurement
     from meshinfer.cli.bench.placing import Need, workbench

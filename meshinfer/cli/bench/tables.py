@@ -13,9 +13,8 @@ from meshinfer.base.units import format_bytes, format_seconds
 from meshinfer.cli.bench.comparing import Compared
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Measured, Report
-from meshinfer.cli.hints import with_home
 from meshinfer.cli.plan import route
-from meshinfer.cli.terminal import printable
+from meshinfer.cli.terminal import printable, with_home
 
 BAR_CELLS = 36
 _EIGHTHS = " ▏▎▍▌▋▊▉"

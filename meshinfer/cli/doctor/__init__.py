@@ -2,9 +2,8 @@
 
 | file | content |
 |---|---|
-| `machine.py` | checks of this machine, which need no agent |
+| `machine.py` | checks of this machine, including its sleep settings, which need no agent |
 | `mesh.py` | what the running agent knows and has warned of. Pure |
-| `power.py` | whether the machine falls asleep |
 | `self_test/` | `--self-test`: tokens, memory and speed of a model on this device |
 | `command.py` | runs all checks and shows the findings |
 """

@@ -14,11 +14,10 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
-from meshinfer.cli.asked_agent import agent_url
+from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, home_or_default
-from meshinfer.cli.terminal import Steps, err, out, print_json, printable
+from meshinfer.cli.terminal import Steps, err, out, print_json, printable, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -81,7 +80,7 @@ def _checks(
     place: Path, api: str | None, home: Path | None, api_key: str
 ) -> Iterable[tuple[str, Callable[[], list[Finding]]]]:
     from meshinfer.cli.doctor import machine
-    from meshinfer.cli.doctor.power import sleep
+    from meshinfer.cli.doctor.machine import sleep
 
     def one(check: Callable[[], Finding | None]) -> Callable[[], list[Finding]]:
         return lambda: [found] if (found := check()) else []

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import Mapping
@@ -27,9 +29,10 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.models_directory import ModelsDirectory
+from meshinfer.system.host import is_macos
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import UnusedGpu
-from meshinfer.system.power import battery
+from meshinfer.system.power import battery, inhibitors
 from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
 
 LITTLE_DISK_BYTES = 5 * GIB
@@ -39,6 +42,10 @@ HUB_SECONDS = 10.0
 CLOCK_SECONDS = 60.0
 """Certificates begin to fail when a clock is wrong by more: those of a new server may be minutes old."""
 _MOVE_MODELS = "name a directory on another disk with `meshinfer config set models_dir PATH`"
+
+_ASK_SECONDS = 5.0
+_GNOME = "org.gnome.settings-daemon.plugins.power"
+_MAC_SLEEP = re.compile(r"^\s*sleep\s+(\d+)", re.MULTILINE)
 
 
 def versions() -> Finding:
@@ -198,3 +205,50 @@ def clock(headers: Mapping[str, str], now: float) -> list[Finding]:
     text = f"this machine's clock is {format_wait(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}"
     do = "let the system set the time: downloads fail with a wrong clock. The mesh itself does not need it"
     return [Finding("clock", text, do, "notice")]
+
+
+def sleep(stay_awake: bool = True) -> Finding | None:
+    """None if the system does not tell. `stay_awake` is the setting."""
+    if is_macos():
+        minutes = minutes_of_macos(_answer("pmset", "-g"))
+        tool, do = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
+    else:
+        names = ("sleep-inactive-ac-type", "sleep-inactive-ac-timeout")
+        minutes = minutes_of_gnome(*(_answer("gsettings", "get", _GNOME, name) for name in names))
+        tool, do = "gnome-session-inhibit", "switch Automatic Suspend off in Settings > Power"
+    if minutes is None:
+        return None
+    if minutes == 0:
+        return Finding("sleep", "this machine stays awake while it is plugged in")
+    text = f"this machine falls asleep after {minutes} min without input"
+    if all(command[0] != tool for command in inhibitors()):
+        return Finding("sleep", f"{text}, even during an answer", f"{do} while others need this machine", "notice")
+    if not stay_awake:
+        do = "`meshinfer config set stay_awake true` keeps it awake during answers"
+        return Finding("sleep", f"{text}, even during an answer", do, "notice")
+    do = f"if others need this machine between answers too, {do}"
+    return Finding("sleep", f"{text}, but not during an answer while its lid is open", do, "notice")
+
+
+def minutes_of_macos(answer: str) -> int | None:
+    """The minutes in the output of `pmset -g`; 0: never."""
+    found = _MAC_SLEEP.search(answer)
+    return int(found[1]) if found else None
+
+
+def minutes_of_gnome(action: str, timeout: str) -> int | None:
+    """The minutes in GNOME's settings; 0: never."""
+    if action.strip("'\" \n") in {"nothing", "blank", "logout"}:
+        return 0
+    digits = timeout.split()[-1:] or [""]
+    return int(digits[0]) // 60 if action and digits[0].isdecimal() else None
+
+
+def _answer(*command: str) -> str:
+    """The output of a program; empty if it is missing or fails."""
+    if shutil.which(command[0]) is None:
+        return ""
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=_ASK_SECONDS, check=True).stdout
+    except (OSError, subprocess.SubprocessError, ValueError):
+        return ""

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.membership import warn_of_wsl_nat
+from meshinfer.cli.join import warn_of_wsl_nat
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.transport.mesh_key import load_or_make

@@ -1,7 +1,7 @@
 """Grammars for answers: JSON schemas, regular expressions and Lark grammars, in the form of llguidance.
 
 An agent compiles a grammar before anything is placed, so that its client learns at once what is wrong with it. The last
-stage compiles it again with the model's vocabulary (`grammar_process`).
+stage compiles it again with the model's vocabulary (`process.py`).
 
 llguidance is only imported when there is a grammar.
 """
@@ -22,6 +22,7 @@ from meshinfer.text.grammar.json_schema import closed, parse_schema
 if TYPE_CHECKING:
     from llguidance import LLParserLimits
 
+
 T = TypeVar("T")
 
 GrammarKind = Literal["json_object", "json_schema", "regex", "lark"]
@@ -39,6 +40,10 @@ JSON_OPTIONS: Mapping[str, Any] = {
     # Ignore keywords that no grammar can express, but report them.
     "lenient": True,
 }
+
+ANYTHING = r"/(.|\n)*/"
+_MEANINGFUL = re.compile(r"[\\.+*?()|\[\]{}^$/\n]")
+"""Characters that are not themselves between the slashes of a regular expression."""
 
 
 def limits() -> LLParserLimits:
@@ -135,3 +140,41 @@ def with_deep_stack(work: Callable[[], T]) -> T:
     finally:
         threading.stack_size(usual)
     return result.result()
+
+
+def _escape(found: re.Match[str]) -> str:
+    return r"\n" if found[0] == "\n" else f"\\{found[0]}"
+
+
+class Lark:
+    """Writes texts in which special tokens may occur.
+
+    A special token is not the text of its name: a grammar must name it by its id, outside terminals.
+    """
+
+    def __init__(self, special_ids: Mapping[str, int]) -> None:
+        """`special_ids`: the special tokens by name."""
+        self._ids = special_ids
+        names = sorted(special_ids, key=len, reverse=True)
+        self._names = re.compile(f"({'|'.join(map(re.escape, names))})" if names else r"(?!)()")
+
+    def literal(self, text: str) -> str:
+        """An expression that matches exactly `text`."""
+        parts = [part for part in self._names.split(text) if part]
+        return " ".join(self._token(part) or json.dumps(part, ensure_ascii=False) for part in parts) or '""'
+
+    def until(self, rule: str, end: str) -> str:
+        """The definition of `rule`: any text up to the first `end`, which belongs to it."""
+        found = self._names.search(end)
+        if found is None:
+            return rf"{rule}[lazy]: /(.|\n)*{_MEANINGFUL.sub(_escape, end)}/"
+        # What precedes the token in `end` is whitespace, which may just as well belong to the text.
+        return f"{rule}: {ANYTHING} {self.literal(end[found.start() :])}"
+
+    def _token(self, name: str) -> str:
+        return f"<[{self._ids[name]}]>" if name in self._ids else ""
+
+
+def json_value(schema: Mapping[str, Any]) -> str:
+    """An expression that matches the JSON values of a schema."""
+    return f"%json {json.dumps({**schema, 'x-guidance': JSON_OPTIONS}, ensure_ascii=False)}"

@@ -12,12 +12,12 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshinfer.text.grammar.lark import ANYTHING, Lark
+from meshinfer.text.grammar.compiler import ANYTHING, Lark
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.grammar import call_rules
 
 _CHANNEL = "<|channel|>"
-"""A token of gpt-oss. Other models that answer in several messages name their recipients instead (`channel_parts`)."""
+"""A token of gpt-oss. Other models that answer in several messages name their recipients instead (`harmony`)."""
 
 
 def answer_grammar(

@@ -109,7 +109,7 @@ HARMONY = CallFormat(
     after_arguments="<|call|>",
     between="<|start|>assistant",
 )
-"""How gpt-oss writes a call: `channel_parts` reads it."""
+"""How gpt-oss writes a call: `harmony` reads it."""
 
 _FORMATS: Mapping[str, CallFormat] = {
     each.parser: each

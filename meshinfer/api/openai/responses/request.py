@@ -17,7 +17,6 @@ from starlette.routing import Route
 
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages
@@ -34,6 +33,7 @@ from meshinfer.api.request_fields import (
     reasoning_arguments,
     refuse_misspelt,
 )
+from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse

@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable
 from typing import Literal
 
-from meshinfer.text.answer_parts import AnswerPart, AnswerPiece, Buffer, PartKind
+from meshinfer.text.reasoning import AnswerPart, AnswerPiece, Buffer, PartKind
 from meshinfer.text.tool_calls.formats import HARMONY, CallFormat
 from meshinfer.text.tool_calls.parser import Definitions, ToolCall, arguments_text, parse_calls
 

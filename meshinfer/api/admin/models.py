@@ -1,4 +1,4 @@
-"""Pulls models to this node, and deletes them.
+"""Pulls models to this node, copies them from other nodes, and deletes them.
 
 | route                 | |
 |-----------------------|-------------------------------------------------------------------------------------|
@@ -6,6 +6,8 @@
 |                       | `{"complete": true}` or `{"error": {…}}`. Disconnecting cancels it.                 |
 |                       | With `"background": true` it goes on alone, and the response is its first line.     |
 |                       | With `"spread": true` each node of the mesh gets only the layers that it would run. |
+| POST /models/fetch    | `{"model": "owner/name"}`; like a pull, but only from other nodes and programs. The |
+|                       | lines have `done_bytes` and `total_bytes`. A new request resumes an interrupted one. |
 | GET /models/found     | the models that other programs hold on this node, and the mesh does not have        |
 | GET /pulls            | the running pulls, and those in the background that failed                          |
 | DELETE /pulls/{model} | cancels one, with `?node=bob` on that node; pulling again continues where it stopped |
@@ -26,9 +28,8 @@ from pydantic import BaseModel
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.node_names import node_named
 from meshinfer.api.admin.progress_lines import ProgressLines
 from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer
 from meshinfer.api.admin.unloading import unload_idle
@@ -36,6 +37,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, NotFound
 from meshinfer.api.model_names import mesh_name
+from meshinfer.api.request_fields import node_named
 from meshinfer.api.spec.endpoints import JSON, LINES, described
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput
@@ -48,10 +50,11 @@ from meshinfer.models.other_stores import FoundModel, find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
 
-_MAX_BODY_BYTES = 4096
 _MAX_NAME_CHARACTERS = 256
 _ANNOUNCE_SECONDS = 10.0
 """How long to wait until this node announces a model that it has stored. It looks every 2 s."""
+
+_MAX_BODY_BYTES = 4096
 
 
 class _PullBody(TypedDict):
@@ -251,3 +254,33 @@ def pull_json(pull: Pull) -> dict[str, Any]:
         "failure": str(pull.error) if pull.error else None,
         "failure_code": pull.error.code if pull.error else None,
     }
+
+
+class _FetchBody(TypedDict):
+    model: str
+
+
+class FetchingApi:
+    """The route that copies models between nodes."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def routes(self) -> list[Route]:
+        return [Route("/models/fetch", self._fetch, methods=["POST"])]
+
+    @described(body=_FetchBody, media_types=(JSON, LINES))
+    async def _fetch(self, request: Request) -> ProgressLines:
+        """Copy a model's files from other nodes to this one; the lines show the progress."""
+        body = await read_json_object(request, _MAX_BODY_BYTES)
+        if not isinstance(name := body.get("model"), str):
+            raise BadParameter("model", what_is("model", name), expected="the name of a model")
+        await take_found_model(self._backend, name)
+        model_id = parse_model_name(mesh_name(name, (entry.model_id for entry in self._backend.models())))
+        await self._backend.model_card(model_id)  # an unknown model has a proper status
+        line = {"done_bytes": 0, "total_bytes": 0}
+
+        def progress(done_bytes: int, total_bytes: int) -> None:
+            line.update(done_bytes=done_bytes, total_bytes=total_bytes)
+
+        return ProgressLines(lambda: self._backend.fetch(model_id, progress), lambda: line, {"complete": True})

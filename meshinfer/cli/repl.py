@@ -19,12 +19,12 @@ from pydantic import ValidationError
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
-from meshinfer.cli.answers import Dials, Message, reserve, show_answer, terminal_page
-from meshinfer.cli.asked_agent import mesh_model_ids, usable_context
+from meshinfer.cli.agent_lookup import mesh_model_ids, usable_context
 from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import model_among
 from meshinfer.cli.options import home_or_default
+from meshinfer.cli.streaming import Dials, Message, reserve, show_answer, terminal_page
 from meshinfer.cli.terminal import Table, err, out, printable, show_error
 from meshinfer.system.files import write_atomically
 

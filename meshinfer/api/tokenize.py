@@ -17,16 +17,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 from typing_extensions import TypedDict
 
-from meshinfer.api.admin.pulling import take_found_model
+from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
-from meshinfer.api.json_response import json_made_in_thread
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
 from meshinfer.api.request_fields import Int, Tolerant, model_id_of, refuse_misspelt, without_nulls
+from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.spec.endpoints import described
 from meshinfer.api.validation import bad_parameter
 from meshinfer.base.ids import ModelId

@@ -11,10 +11,9 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
-from meshinfer.cli.hints import with_home
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import err, out, print_json
+from meshinfer.cli.terminal import err, out, print_json, with_home
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 

@@ -9,17 +9,16 @@ from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get, stream_lines
-from meshinfer.cli.answers import Dials
-from meshinfer.cli.asked_agent import mesh_model_ids
+from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
-from meshinfer.cli.hints import home_option
 from meshinfer.cli.load import Loader
 from meshinfer.cli.model_choice import model_to_get
 from meshinfer.cli.models import get_model, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.cli.progress import bars
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.cli.terminal import Steps, err
+from meshinfer.cli.streaming import Dials
+from meshinfer.cli.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
 from meshinfer.models.other_stores import find_model, found_models
 from meshinfer.models.progress import Progress
@@ -28,7 +27,7 @@ from meshinfer.transport.home_lock import agent_runs, api_of
 
 
 def provide_agent(api: str | None, home: Path | None, api_key: str) -> str:
-    """The URL of the agent that the options select, as in `asked_agent`. If none runs, the home's is started."""
+    """The URL of the agent that the options select, as in `agent_lookup`. If none runs, the home's is started."""
     if api:
         return api
     place = home_or_default(home).absolute()
