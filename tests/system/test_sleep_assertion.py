@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.system.power import sleep_assertion
 from meshinfer.cli.doctor import machine
+from meshinfer.system.power import sleep_assertion
 
 HOLD = """
 import sys, trio
@@ -94,6 +94,7 @@ async def test_a_machine_without_a_working_tool_goes_on(tools: Path, content: st
         (False, True, "even during an answer", "Automatic Suspend"),
     ],
 )
+def test_doctor_says_whether_answers_keep_the_machine_awake(
     tools: Path, monkeypatch: pytest.MonkeyPatch, has_tool: bool, stay_awake: bool, text: str, do: str
 ) -> None:
     monkeypatch.setattr(sys, "platform", "linux")

@@ -25,6 +25,8 @@ def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
+    if fields.get("engine") == "mlx":
+        del fields["engine"]  # the default; earlier releases reject unknown fields
     return {"placement_id": placement.placement_id, **fields}
 
 
