@@ -268,6 +268,10 @@ RENAMED = {
     "cli.membership": "cli.join",
     # classes and functions
     "models.engine_process:SECRET_VARIABLES": "system.processes:SECRET_VARIABLES",
+    "models.parts:PieceVerifier": "retired.model_files:PieceVerifier",
+    "models.parts:StoredPieces": "models.shared_files:StoredPieces",
+    "models.parts:is_intact": "models.shared_files:is_intact",
+    "models.parts:read_piece": "models.shared_files:read_piece",
     "pipeline.seat_loop:REHEARSED_TOKENS": "pipeline.seat_loop:WARM_UP_TOKENS",
     "serving.candidates:answers": "serving.placement.next_placements:satisfies",
     "serving.elected_planner:LOOK_SECONDS": "serving.placement.planner_service:RESUME_POLL_SECONDS",

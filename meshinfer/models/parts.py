@@ -17,26 +17,27 @@ A node that begins with a part of a tensor group has `grouped/` instead of `file
 A piece is held once its checksum was right; the file `held` lists it after it has been synced. After a kill, pieces that were
 written but not listed yet are found again by their checksums, so they are not fetched twice. Listed pieces are checked
 once more before a process first uses them, and before each load if their file has changed since. Damaged ones are
-fetched again.
+fetched again (`models.verification`).
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import xxhash
 
 from meshinfer.base.bounds import between
-from meshinfer.base.errors import CorruptModel, ProtocolError
+from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import directory_name, disk_errors, paths_like, require_free
-from meshinfer.models.divided_tensors import read_range, write_range
+from meshinfer.models.divided_tensors import write_range
 from meshinfer.models.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info
 from meshinfer.models.models_directory import ModelsDirectory
@@ -57,36 +58,19 @@ from meshinfer.models.pieces import (
     piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.shared_files import read_piece
 from meshinfer.models.stored_ranges import StoredRanges
-from meshinfer.system.files import link, status_of, sync, write_atomically
+from meshinfer.models.verification import VerifiedPieces
+from meshinfer.system.files import link, sync, write_atomically
 from meshinfer.topology.card import HeldPart
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelInfo
 
+log = logging.getLogger(__name__)
+
 _GROUPED = "grouped"
 _LIST_BYTES = 32 * PIECE_BYTES
 """Bytes that are checked between two lists for the engine, which loads them while they are still in the page cache."""
-
-
-class StoredPieces(Protocol):
-    """A model whose files are on this node, all of them or some."""
-
-    @property
-    def info(self) -> ModelInfo: ...
-
-    @property
-    def index(self) -> PieceIndex: ...
-
-    @property
-    def held(self) -> Collection[int]: ...
-
-    def path(self, piece: Piece) -> Path:
-        """The file that has this piece."""
-        ...
-
-    def is_grouped(self, piece: Piece) -> bool:
-        """Whether that file is grouped (`models.divided_tensors`)."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,36 +97,6 @@ def read_description(path: Path) -> tuple[ModelInfo, PieceIndex] | None:
     return found.info, found.index
 
 
-class PieceVerifier:
-    """Compares pieces with their checksums, each once as long as its file is unchanged."""
-
-    def __init__(self) -> None:
-        self._intact: dict[Path, tuple[tuple[int, int, int], set[Piece]]] = {}
-        """For each file: its status, and the pieces that were verified while it had that status."""
-
-    def damaged(self, stored: StoredPieces, pieces: Sequence[Piece], watch: ProgressObserver) -> Iterator[Piece]:
-        """Those of `pieces` whose bytes are wrong or cannot be read."""
-        buffer, done, total = piece_buffer(), 0, sum(piece.length for piece in pieces)
-        for piece in pieces:
-            done += piece.length
-            intact = self._known_intact(stored.path(piece))
-            if piece not in intact:
-                if is_intact(stored, piece, buffer):
-                    intact.add(piece)
-                else:
-                    yield piece
-                watch(f"verifying {piece.file}", done, total)
-
-    def _known_intact(self, path: Path) -> set[Piece]:
-        try:
-            status = status_of(path)
-        except OSError:
-            return set()
-        if path not in self._intact or self._intact[path][0] != status:
-            self._intact[path] = status, set()
-        return self._intact[path][1]
-
-
 class ModelPart:
     """Some pieces of one model. Threads may write different pieces at once."""
 
@@ -152,18 +106,14 @@ class ModelPart:
         self.index = index
         self.files = _files_in(root)
         """The model's directory for the engine."""
-        self._lock = threading.Lock()
-        """Guards `_held` and `_unchecked`."""
         self._listing = threading.Lock()
         self._listed: frozenset[int] | None = None
         """The pieces in the present list for the engine."""
-        self._held = set[int]() if is_new else set(numbers_in(_read_or_empty(root / "held"), len(index.pieces)))
-        self._synced = frozenset(self._held)
+        count = len(index.pieces)
+        self._synced = frozenset[int]() if is_new else numbers_in(_read_or_empty(root / "held"), count)
+        self._pieces = VerifiedPieces(self._synced, absent=range(count if is_new else 0))
         self._missing: tuple[frozenset[int] | None, frozenset[tuple[int, int]]] = (None, frozenset())
         """The result of `_missing_uses` for these held pieces."""
-        self._unchecked = set[int]() if is_new else {piece.number for piece in index.pieces}
-        """Pieces whose bytes on the disk this process has not compared with their checksums."""
-        self._verifier = PieceVerifier()
 
     def path(self, piece: Piece) -> Path:
         return self.files / piece.file
@@ -174,8 +124,7 @@ class ModelPart:
 
     @property
     def held(self) -> frozenset[int]:
-        with self._lock:
-            return frozenset(self._held)
+        return self._pieces.held
 
     @property
     def size_bytes(self) -> int:
@@ -217,13 +166,13 @@ class ModelPart:
         return self._missing[1]
 
     def missing(self, pieces: Iterable[Piece], watch: ProgressObserver) -> list[Piece]:
-        """Those of `pieces` that have to be fetched. Checks what an earlier process has written."""
+        """The pieces that have to be fetched. Checks what an earlier process has written."""
         wanted, buffer = list(pieces), piece_buffer()
         unlisted_bytes = 0
         for piece in wanted:
-            if piece.number in self._unchecked:
+            if self._pieces.is_unchecked(piece):
                 watch(f"checking what is here of {self.info.card.model_id}")
-                self._check(piece, buffer)
+                self._pieces.check(self, piece, buffer)
                 unlisted_bytes += piece.length
                 if unlisted_bytes >= _LIST_BYTES:
                     self.list_ranges()
@@ -233,19 +182,9 @@ class ModelPart:
 
     def drop_damaged(self, pieces: Sequence[Piece], watch: ProgressObserver) -> None:
         """Verify the held pieces among `pieces` again, and drop the damaged ones. Call this before a load."""
-        with self._lock:
-            trusted = [piece for piece in pieces if piece.number in self._held and piece.number not in self._unchecked]
-        for piece in self._verifier.damaged(self, trusted, watch):
-            with self._lock:
-                self._held.discard(piece.number)
-
-    def _check(self, piece: Piece, buffer: memoryview) -> None:
-        if is_intact(self, piece, buffer):
-            self.count_as_held([piece.number])
-        with self._lock:
-            if piece.number in self._unchecked:  # it is not intact, and no other thread has written it since
-                self._unchecked.remove(piece.number)
-                self._held.discard(piece.number)
+        verified = self._pieces.verified  # `missing` checks the others, while the engine loads
+        for piece in self._pieces.verify(self, (piece for piece in pieces if piece.number in verified), watch):
+            log.warning("%s is damaged after byte %d: fetching that piece again", self.path(piece), piece.offset)
 
     def write(self, piece: Piece, blocks: Iterable[memoryview]) -> bool:
         """Store a piece that comes in blocks. Returns False if its checksum is wrong, and then the piece does not count.
@@ -290,8 +229,7 @@ class ModelPart:
     def list_ranges(self) -> None:
         """Tell the engine what it may read. The list need not survive a crash: it is renewed before anything is loaded."""
         with self._listing:
-            with self._lock:
-                held = frozenset(self._held - self._unchecked)
+            held = self._pieces.verified
             if held != self._listed:
                 divided = {file.name: file.divided for file in self.index.files if file.divided}
                 listed = StoredRanges(self._ranges(held), divided, self.files.name == _GROUPED)
@@ -320,11 +258,8 @@ class ModelPart:
             self._synced = held
 
     def count_as_held(self, numbers: Iterable[int]) -> None:
-        """These pieces are stored, and their checksums were right."""
-        with self._lock:
-            for number in numbers:
-                self._held.add(number)
-                self._unchecked.discard(number)
+        """Record that these pieces were stored with the right checksums."""
+        self._pieces.record_written(numbers)
 
 
 class PartStore:
@@ -483,25 +418,6 @@ class PartStore:
 
 def _gpu_of(root: Path) -> str:
     return root.name.rpartition("@")[2].partition(".")[2]
-
-
-def read_piece(stored: StoredPieces, piece: Piece, buffer: memoryview) -> None:
-    """Read a piece into the beginning of `buffer`, without checking it.
-
-    Raises:
-        CorruptModel: the file is missing or too short.
-    """
-    divided = None if stored.is_grouped(piece) else piece.divided
-    read_range(stored.path(piece), piece.offset, buffer[: piece.length], divided)
-
-
-def is_intact(stored: StoredPieces, piece: Piece, buffer: memoryview) -> bool:
-    """Whether the piece's bytes on the disk have its checksum."""
-    try:
-        read_piece(stored, piece, buffer)
-    except CorruptModel:
-        return False
-    return not piece.is_damaged(buffer[: piece.length])
 
 
 def _files_in(root: Path) -> Path:

@@ -1,6 +1,6 @@
-"""The index of pieces of a model whose files are all here, so that other nodes can fetch the layers that they run.
+"""Reads the pieces of a model that is on this node, as a whole or in part, and stores the index of a whole model.
 
-The engine lists the use of each tensor when it describes a model. The index is made right then, while the files are
+The engine lists the use of each tensor when it describes a model. The index is built right then, while the files are
 verified and in the page cache.
 """
 
@@ -10,8 +10,10 @@ import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
-from meshinfer.base.errors import ProtocolError
+from meshinfer.base.errors import CorruptModel, ProtocolError
+from meshinfer.models.divided_tensors import read_range
 from meshinfer.models.filenames import PIECES, TENSOR_USES
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, PieceIndex, TensorUse, check_index, make_index
 from meshinfer.models.progress import ProgressObserver
@@ -20,9 +22,30 @@ from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 
+class StoredPieces(Protocol):
+    """A model whose files are on this node, all of them or some."""
+
+    @property
+    def info(self) -> ModelInfo: ...
+
+    @property
+    def index(self) -> PieceIndex: ...
+
+    @property
+    def held(self) -> Collection[int]: ...
+
+    def path(self, piece: Piece) -> Path:
+        """The file that has this piece."""
+        ...
+
+    def is_grouped(self, piece: Piece) -> bool:
+        """Whether that file is grouped (`models.divided_tensors`)."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class WholeModel:
-    """A complete model with its index. It has the same properties as `models.parts.ModelPart`."""
+    """The `StoredPieces` of a complete model."""
 
     files: Path
     info: ModelInfo
@@ -38,6 +61,25 @@ class WholeModel:
     def is_grouped(self, piece: Piece) -> bool:
         del piece
         return False
+
+
+def read_piece(stored: StoredPieces, piece: Piece, buffer: memoryview) -> None:
+    """Read a piece into the beginning of `buffer`, without checking it.
+
+    Raises:
+        CorruptModel: the file is missing or too short.
+    """
+    divided = None if stored.is_grouped(piece) else piece.divided
+    read_range(stored.path(piece), piece.offset, buffer[: piece.length], divided)
+
+
+def is_intact(stored: StoredPieces, piece: Piece, buffer: memoryview) -> bool:
+    """Whether the piece's bytes on the disk have its checksum."""
+    try:
+        read_piece(stored, piece, buffer)
+    except CorruptModel:
+        return False
+    return not piece.is_damaged(buffer[: piece.length])
 
 
 def write_index(directory: Path, files: Sequence[ModelFile], watch: ProgressObserver) -> None:

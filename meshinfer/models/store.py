@@ -20,6 +20,7 @@ import shutil
 import stat
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -37,11 +38,12 @@ from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.filenames import MANIFEST, TOKENIZER, stored_name
 from meshinfer.models.manifest import FORMAT, Manifest, Provenance, check_info, decode_manifest, encode_manifest
 from meshinfer.models.models_directory import ModelsDirectory
-from meshinfer.models.parts import PartStore, PieceVerifier
+from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.shared_files import WholeModel, read_index, write_index
+from meshinfer.models.verification import VerifiedPieces
 from meshinfer.system.files import link, open_without_links, read_at, sizes_below, status_of, write_atomically
 from meshinfer.system.host import user_id
 from meshinfer.topology.card import HeldModel
@@ -151,7 +153,7 @@ class ModelStore:
         self.directory = ModelsDirectory(root, home)
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
-        self._verifier = PieceVerifier()
+        self._verified = defaultdict[ModelId, VerifiedPieces](VerifiedPieces)
 
     # --- reading ----------------------------------------------------------------------------------
 
@@ -277,7 +279,7 @@ class ModelStore:
         whole = self.with_index(model_id)
         if whole is None:
             return
-        for piece in self._verifier.damaged(whole, choose(whole.index), watch):
+        for piece in self._verified[model_id].verify(whole, choose(whole.index), watch):
             with suppress(OSError):
                 os.utime(whole.files / MANIFEST, (_LONG_AGO, _LONG_AGO))  # so that the next pull reads all files
             raise _damaged(

@@ -26,9 +26,10 @@ import trio
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.models.parts import PartStore, read_piece
+from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import PIECE_BYTES, bits_of
 from meshinfer.models.pull import pull
+from meshinfer.models.shared_files import read_piece
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.piece_download import Holder, PieceTransfers
 from meshinfer.serving.model_files.piece_fetch import fetch_from_all

@@ -24,7 +24,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.models.disk import disk_errors, require_free
 from meshinfer.models.filenames import PIECES
-from meshinfer.models.parts import ModelPart, PartStore, StoredPieces, read_piece
+from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import (
     MAX_INDEX_BYTES,
     UNUSED,
@@ -36,6 +36,7 @@ from meshinfer.models.pieces import (
     piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.shared_files import StoredPieces, read_piece
 from meshinfer.models.sources.peer import CHUNK_BYTES, ReadChunk
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.piece_download import Holder, PieceTransfers
