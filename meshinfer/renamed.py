@@ -267,6 +267,9 @@ RENAMED = {
     "cli.completion": "cli.shell_completion",
     "cli.membership": "cli.join",
     # classes and functions
+    "models.sources.peer:CHUNK_BYTES": "models.transfer.chunks:CHUNK_BYTES",
+    "models.sources.peer:ReadChunk": "models.transfer.chunks:ReadChunk",
+    "serving.model_files.files:CHUNK_CALL_SECONDS": "models.transfer.chunks:CHUNK_CALL_SECONDS",
     "models.engine_process:SECRET_VARIABLES": "system.processes:SECRET_VARIABLES",
     "models.parts:PieceVerifier": "retired.model_files:PieceVerifier",
     "models.parts:StoredPieces": "models.shared_files:StoredPieces",

@@ -187,6 +187,18 @@ async def test_without_a_direct_channel_pieces_come_in_calls(
     assert ben.chunks > 2
 
 
+async def test_a_damaged_piece_in_calls_is_refused(nodes: dict[NodeId, Node], monkeypatch: pytest.MonkeyPatch) -> None:
+    anna, ben = named(nodes, "anna", "ben")
+
+    def no_route(_: object) -> None:
+        raise PeerLost("nothing comes back")
+
+    monkeypatch.setattr(ben.server, "dial", no_route)
+    damage_last_layer(anna.store.path(TINY))
+    with pytest.raises(CorruptModel, match=r"model\.safetensors of .* is damaged"):
+        await ben.fetch(info_of(anna), 0, 2)
+
+
 async def test_a_full_disk_ends_the_fetch_with_advice(
     nodes: dict[NodeId, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,7 +1,8 @@
 """Fetches a model from other nodes, so that only one node of the mesh has to pull it.
 
-- Several chunks of a file are requested at once and written in order. A partial file is therefore always the beginning
-  of the file, and a killed transfer continues from its length.
+- Files normally arrive as pieces, and are only linked into the store here. They come in chunks if they are text files
+  for the `text_cache`, or if no holder has an index of pieces.
+- Chunks are written in order, so a partial file is a prefix of the file, and a killed transfer resumes at its length.
 - A file gets its final name only if its SHA-256 matches the peer's manifest. Otherwise it is fetched once more, perhaps
   from another peer: the caller chooses the peer in `read_chunk`.
 - At the end this node's engine describes the model. Its digest must be the announced one.
@@ -10,16 +11,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from sys import exc_info
-from typing import BinaryIO
 
 import trio
 
-from meshinfer.base.errors import CorruptModel, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.errors import CorruptModel, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import digest_of, joint_digest, sha256_of
 from meshinfer.models.disk import require_free
@@ -31,20 +31,10 @@ from meshinfer.models.own_code import code_files
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.transfer.chunks import FileRange, ReadChunk, read_ranges, with_retries
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
+from meshinfer.wire.messages import ModelFile, ModelInfo
 
-ReadChunk = Callable[[ModelChunkRequest], Awaitable[ModelChunk]]
-
-CHUNK_BYTES = 192 * 1024
-"""The protocol's limit for one answer."""
-_CHUNKS_IN_FLIGHT = 6
-"""1.1 MiB in flight. This is enough for the speed of a libp2p stream (100 MB/s) up to a round trip of 11 ms."""
-_CHUNK_SECONDS = 30.0
-"""Time limit for a chunk, which is 6 KB/s; a slower peer is useless."""
-_TRIES_PER_CHUNK = 4
-_FIRST_PAUSE_SECONDS = 0.5
-"""Pause before the second try. It doubles each time, to 3.5 s in all, which is enough for a Wi-Fi roam."""
 _FETCHES_PER_FILE = 2
 
 
@@ -128,107 +118,40 @@ async def fetch_files(
     Partial files are in `scratch`, and the next attempt continues them. The caller has checked `info` (`check_info`).
     """
     total, done = sum(file.size_bytes for file in files), 0
+
+    async def fetch_rest(file: ModelFile, half: Path) -> None:
+        with half.open("ab") as out:
+            if out.tell() > file.size_bytes:
+                out.truncate(out.seek(0))
+
+            async def write(data: bytes) -> None:
+                await trio.to_thread.run_sync(out.write, data)
+                watch(f"fetching {file.name} of {info.card.model_id}", done + out.tell(), total)
+
+            rest = FileRange(file.name, out.tell(), file.size_bytes)
+            await read_ranges(info, [rest], with_retries(read_chunk), write)
+
+    async def fetch(file: ModelFile) -> None:
+        half, found = scratch / f"{file.name}.part", ""
+        for path in (half, directory / file.name):
+            path.parent.mkdir(exist_ok=True)
+        for _ in range(_FETCHES_PER_FILE):
+            await fetch_rest(file, half)
+            found = await trio.to_thread.run_sync(sha256_of, half, cancellable(watch))
+            if found == file.sha256:
+                half.rename(directory / file.name)
+                return
+            half.unlink()
+        raise CorruptModel(
+            f"{file.name} of {info.card.model_id} came with sha256 {found}",
+            expected=file.sha256,
+            do="pull from another node that holds it; this one's copy is damaged",
+        )
+
     for file in files:
         if not (directory / file.name).is_file():
-            half = scratch / f"{file.name}.part"
-            for path in (half, directory / file.name):
-                path.parent.mkdir(exist_ok=True)
-            fetches_left, found = _FETCHES_PER_FILE, ""
-            while found != file.sha256:
-                if not fetches_left:
-                    raise CorruptModel(
-                        f"{file.name} of {info.card.model_id} came with sha256 {found}",
-                        expected=file.sha256,
-                        do="pull from another node that holds it; this one's copy is damaged",
-                    )
-                fetches_left -= 1
-                await _FileTransfer(info, file, read_chunk, half, watch, done, total).run()
-                found = await trio.to_thread.run_sync(sha256_of, half, cancellable(watch))
-                if found != file.sha256:
-                    half.unlink()
-            half.rename(directory / file.name)
+            await fetch(file)
         done += file.size_bytes
-
-
-@dataclass(slots=True)
-class _FileTransfer:
-    """Fetches the rest of one file. Several tasks request chunks and write them in order."""
-
-    info: ModelInfo
-    file: ModelFile
-    read_chunk: ReadChunk
-    half: Path
-    watch: ProgressObserver
-    done_before: int
-    total: int
-    asked: int = 0
-    """Bytes up to this offset are written or requested."""
-    written: int = 0
-    """Bytes up to this offset are in the file."""
-
-    async def run(self) -> None:
-        failures: list[MeshinferError | OSError] = []
-        with self.half.open("ab") as out:
-            if out.tell() > self.file.size_bytes:
-                out.truncate(0)
-            self.asked = self.written = out.tell()
-            turn = trio.Condition()
-            async with trio.open_nursery() as nursery:
-
-                async def ask() -> None:
-                    try:
-                        await self._ask(out, turn)
-                    except (MeshinferError, OSError) as error:  # one failure ends all tasks; it is raised below
-                        failures.append(error)
-                        nursery.cancel_scope.cancel()
-
-                for _ in range(_CHUNKS_IN_FLIGHT):
-                    nursery.start_soon(ask)
-        if failures:
-            raise failures[0]
-
-    async def _ask(self, out: BinaryIO, turn: trio.Condition) -> None:
-        while (offset := self.asked) < self.file.size_bytes:
-            length = min(CHUNK_BYTES, self.file.size_bytes - offset)
-            self.asked += length
-            data = await self._chunk(offset, length)
-            async with turn:
-                while self.written != offset:
-                    await turn.wait()
-                await trio.to_thread.run_sync(out.write, data)
-                self.written += length
-                turn.notify_all()
-            what = f"fetching {self.file.name} of {self.info.card.model_id}"
-            self.watch(what, self.done_before + self.written, self.total)
-
-    async def _chunk(self, offset: int, length: int) -> bytes:
-        request = ModelChunkRequest(
-            self.info.card.model_id, self.info.card.digest, self.file.name, offset=offset, length=length
-        )
-        pause_seconds = _FIRST_PAUSE_SECONDS
-        for _ in range(_TRIES_PER_CHUNK - 1):
-            try:
-                return await self._try_chunk(request)
-            except (PeerLost, DeadlineExceeded):
-                await trio.sleep(pause_seconds)
-                pause_seconds *= 2
-        return await self._try_chunk(request)
-
-    async def _try_chunk(self, request: ModelChunkRequest) -> bytes:
-        what = f"{request.length} bytes at {request.offset} of {request.name} of {request.model_id}"
-        try:
-            with trio.fail_after(_CHUNK_SECONDS):
-                data = (await self.read_chunk(request)).data
-        except trio.TooSlowError:
-            raise DeadlineExceeded(
-                f"{what} did not come within {_CHUNK_SECONDS:.0f} s",
-                do="pull again to continue from here, from any node that holds the model",
-            ) from None
-        if len(data) != request.length:
-            raise ProtocolError(
-                f"{len(data)} bytes for {what}", do="pull from another node; this one's copy is damaged"
-            )
-        return data
 
 
 def cancellable(watch: ProgressObserver) -> ProgressObserver:

@@ -8,7 +8,7 @@ digest must be the one in the placement.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.peer import cancellable, fetch_from_peer
 from meshinfer.models.store import ModelStore
 from meshinfer.models.text_cache import TextCache
+from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.piece_exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.serving.model_files.transfers import Transfer, Transfers
@@ -38,9 +39,6 @@ from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import MODEL_CHUNK, ModelChunk, ModelChunkRequest, ModelInfo, ShareRequest
 
 log = logging.getLogger(__name__)
-
-CHUNK_CALL_SECONDS = 30.0
-"""For one chunk of 192 KiB; the slowest link that works has 6 KB/s."""
 
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
@@ -297,9 +295,7 @@ class ModelFiles:
         card = info.card
         return lambda: [node for node, digest in self._cards.holders(card.model_id).items() if digest == card.digest]
 
-    def _reader(
-        self, info: ModelInfo, source: NodeId | None = None
-    ) -> Callable[[ModelChunkRequest], Awaitable[ModelChunk]]:
+    def _reader(self, info: ModelInfo, source: NodeId | None = None) -> ReadChunk:
         """A function that reads chunks from one peer that holds the model until that peer fails, then from the next. With
         `source`, only from that one.
         """

@@ -14,6 +14,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -37,8 +38,8 @@ from meshinfer.models.pieces import (
 )
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.shared_files import StoredPieces, read_piece
-from meshinfer.models.sources.peer import CHUNK_BYTES, ReadChunk
 from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.chunks import FileRange, ReadChunk, ShortChunk, read_ranges
 from meshinfer.serving.model_files.piece_download import Holder, PieceTransfers
 from meshinfer.serving.model_files.piece_fetch import damaged, fetch_from_all, fetch_in_calls, refuse_damage
 from meshinfer.serving.model_files.piece_files import PieceFiles
@@ -380,10 +381,12 @@ class PieceExchange:
             return await trio.to_thread.run_sync(partial(self.parts.begin, info, part.index, for_rank=for_rank))
         (checksum, size), _ = checksums.most_common(1)[0]
         data = bytearray()
-        while len(data) < size:
-            length = min(CHUNK_BYTES, size - len(data))
-            request = ModelChunkRequest(info.card.model_id, info.card.digest, PIECES, offset=len(data), length=length)
-            data += (await read_chunk(request)).data or b"\0"
+
+        async def collect(chunk: bytes) -> None:
+            data.extend(chunk)
+
+        with suppress(ShortChunk):  # from a holder with another index
+            await read_ranges(info, [FileRange(PIECES, 0, size)], read_chunk, collect)
         if checksum_of(data) != checksum:
             raise NotShared(f"the index of {info.card.model_id} came damaged")
 

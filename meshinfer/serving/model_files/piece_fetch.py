@@ -8,21 +8,20 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from meshinfer.base.errors import CorruptModel, MeshinferError
+from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import NodeId
 from meshinfer.models.disk import disk_errors
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, numbers_in
-from meshinfer.models.sources.peer import CHUNK_BYTES, ReadChunk
+from meshinfer.models.transfer.chunks import FileRange, ReadChunk, ShortChunk, read_ranges
 from meshinfer.serving.model_files.piece_download import DownloadOutcome, Holder, PieceTransfers
-from meshinfer.wire.messages import ModelChunkRequest, ModelInfo
+from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.25
 SLOW_LOOK_SECONDS = 1.0
 """For a download that gives way. Each poll costs the agent 3 ms, and delays a runner on the same core by as much."""
-_CALLS_AT_ONCE = 6
 
 
 async def fetch_from_all(
@@ -62,38 +61,26 @@ async def fetch_in_calls(
     info: ModelInfo, part: ModelPart, pieces: Sequence[Piece], read_chunk: ReadChunk, report: Callable[[int], None]
 ) -> None:
     """Fetch pieces in control messages."""
-    waiting, arrived = deque(pieces), 0
-    failures: list[MeshinferError | OSError] = []
+    waiting, data, arrived = deque(pieces), bytearray(), 0
 
-    async def fetch(piece: Piece) -> None:
-        nonlocal arrived
-        data = bytearray()
-        while len(data) < piece.length:
-            offset, length = piece.offset + len(data), min(CHUNK_BYTES, piece.length - len(data))
-            model, is_grouped = info.card, piece.divided is not None
-            request = ModelChunkRequest(model.model_id, model.digest, piece.file, offset, length, is_grouped)
-            data += (await read_chunk(request)).data.ljust(length, b"\0")
-            arrived += length
-            report(arrived)
-        with disk_errors(part.root):
-            is_right = await trio.to_thread.run_sync(part.write, piece, [memoryview(data)])
-        if not is_right:
-            raise damaged(info, piece, "the node that sends it")
+    async def collect(chunk: bytes) -> None:
+        nonlocal data, arrived
+        data += chunk
+        arrived += len(chunk)
+        report(arrived)
+        if len(data) == waiting[0].length:
+            with disk_errors(part.root):
+                is_right = await trio.to_thread.run_sync(part.write, waiting[0], [memoryview(data)])
+            if not is_right:
+                raise damaged(info, waiting[0], "the node that sends it")
+            data = bytearray()
+            waiting.popleft()
 
-    async with trio.open_nursery() as nursery:
-
-        async def fetch_all() -> None:
-            try:
-                while waiting:
-                    await fetch(waiting.popleft())
-            except (MeshinferError, OSError) as error:  # one failure ends all tasks; it is raised below
-                failures.append(error)
-                nursery.cancel_scope.cancel()
-
-        for _ in range(_CALLS_AT_ONCE):
-            nursery.start_soon(fetch_all)
-    if failures:
-        raise failures[0]
+    ranges = (FileRange(each.file, each.offset, each.offset + each.length, each.divided is not None) for each in pieces)
+    try:
+        await read_ranges(info, ranges, read_chunk, collect)
+    except ShortChunk as error:
+        raise damaged(info, waiting[0], "the node that sends it") from error
 
 
 def refuse_damage(

@@ -1,0 +1,1 @@
+"""Transfers of model files between nodes."""

@@ -1,0 +1,107 @@
+"""Reads ranges of a peer's files in control messages. Every transfer that has no direct channel uses `read_ranges`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import NamedTuple
+
+import trio
+
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
+from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
+
+ReadChunk = Callable[[ModelChunkRequest], Awaitable[ModelChunk]]
+
+CHUNK_BYTES = 192 * 1024
+"""The protocol's limit for one reply."""
+CHUNK_CALL_SECONDS = 30.0
+"""Time limit for a chunk, which is 6 KB/s; a slower peer is useless."""
+_CHUNKS_IN_FLIGHT = 6
+"""1.1 MiB in flight. This is enough for the speed of a libp2p stream (100 MB/s) up to a round trip of 11 ms."""
+_RETRY_PAUSES_SECONDS = (0.5, 1.0, 2.0)
+"""3.5 s in all, which is enough for a Wi-Fi roam."""
+
+
+class FileRange(NamedTuple):
+    """Bytes `[start, end)` of a model's file."""
+
+    name: str
+    start: int
+    end: int
+    is_grouped: bool = False
+    """As in `ModelChunkRequest`."""
+
+
+class ShortChunk(ProtocolError):
+    """A peer's reply does not have the requested length."""
+
+
+async def read_ranges(
+    info: ModelInfo, ranges: Iterable[FileRange], read_chunk: ReadChunk, consume: Callable[[bytes], Awaitable[object]]
+) -> None:
+    """Request several chunks at once, and pass them to `consume` in order. No chunk spans two ranges.
+
+    Raises:
+        ShortChunk: a chunk has the wrong length.
+        MeshinferError, OSError: the first error of `read_chunk` or `consume`.
+    """
+    card = info.card
+    requests = enumerate(
+        ModelChunkRequest(card.model_id, card.digest, name, offset, min(CHUNK_BYTES, end - offset), is_grouped)
+        for name, start, end, is_grouped in ranges
+        for offset in range(start, end, CHUNK_BYTES)
+    )
+    consumed, turn = 0, trio.Condition()
+    failures: list[MeshinferError | OSError] = []
+
+    async def work() -> None:
+        nonlocal consumed
+        try:
+            for number, request in requests:
+                data = (await read_chunk(request)).data
+                if len(data) != request.length:
+                    raise ShortChunk(
+                        f"{len(data)} bytes for {_text(request)}",
+                        do="pull from another node; this one's copy is damaged",
+                    )
+                async with turn:
+                    while consumed != number:
+                        await turn.wait()
+                    await consume(data)
+                    consumed += 1
+                    turn.notify_all()
+        except (MeshinferError, OSError) as error:  # raised below, without an exception group
+            failures.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(_CHUNKS_IN_FLIGHT):
+            nursery.start_soon(work)
+    if failures:
+        raise failures[0]
+
+
+def with_retries(read_chunk: ReadChunk) -> ReadChunk:
+    """`read_chunk` with a time limit, repeated while the peer is lost or too slow."""
+
+    async def read_once(request: ModelChunkRequest) -> ModelChunk:
+        with trio.move_on_after(CHUNK_CALL_SECONDS):
+            return await read_chunk(request)
+        raise DeadlineExceeded(
+            f"{_text(request)} did not come within {CHUNK_CALL_SECONDS:.0f} s",
+            do="pull again to continue from here, from any node that holds the model",
+        )
+
+    async def read(request: ModelChunkRequest) -> ModelChunk:
+        for pause_seconds in _RETRY_PAUSES_SECONDS:
+            try:
+                return await read_once(request)
+            except (PeerLost, DeadlineExceeded):
+                await trio.sleep(pause_seconds)
+        return await read_once(request)
+
+    return read
+
+
+def _text(request: ModelChunkRequest) -> str:
+    return f"{request.length} bytes at {request.offset} of {request.name} of {request.model_id}"
