@@ -11,14 +11,16 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
-from functools import partial, wraps
+from contextlib import suppress
+from functools import partial, reduce, wraps
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from operator import attrgetter
-from types import ModuleType
-from typing import Any
+from types import CodeType, ModuleType
+from typing import Any, ClassVar
 
 RENAMED = {
     # modules
@@ -456,6 +458,8 @@ RENAMED = {
 }
 """Old name: new name, both below `meshinfer`."""
 
+OTHER_CALLS = "()"
+"""In `RENAMED_MEMBERS`, in place of an old name: the calls that do not fit today's signature."""
 _THIS_NODE = {"ports": "this_node"}
 _ARITHMETIC = {"computes_float32": "arithmetic"}
 RENAMED_MEMBERS = {
@@ -607,12 +611,13 @@ RENAMED_MEMBERS = {
 
 In place of a new name, `retired.topic:name` names retired code. For a class, it is the member itself: a function that
 takes `self`, a property or a constant. For a function or method, it is a function that takes over each call with that
-keyword argument. The constructor counts as the method `Class.__init__`.
+keyword argument, or those of `OTHER_CALLS`. The constructor counts as the method `Class.__init__`.
 """
 
 _PACKAGE = f"{__package__}."
 _OLD_MODULES = {name.partition(":")[0] for name in RENAMED}
-_MODULES_WITH_OLD_MEMBERS = {name.partition(":")[0] for name in RENAMED_MEMBERS}
+_OLD_PACKAGES = {name.rsplit(".", up)[0] for name in _OLD_MODULES for up in range(1, name.count(".") + 1)}
+_WATCHED = _OLD_MODULES | _OLD_PACKAGES | {name.partition(":")[0] for name in RENAMED_MEMBERS}
 
 
 def install() -> None:
@@ -620,31 +625,164 @@ def install() -> None:
     sys.meta_path.insert(0, _Finder())
 
 
+# --- modules ------------------------------------------------------------------------------------
+
+
+def resolve(module: str, name: str) -> Any:
+    """What `name` of an earlier release's `module` is now. Raises AttributeError if there is none."""
+    if place := _new_place(module, name):
+        with suppress(AttributeError):
+            return getattr(*place)
+    raise AttributeError(f"module {_PACKAGE}{module} has no attribute {name}")
+
+
+def _new_place(module: str, name: str) -> tuple[ModuleType, str] | None:
+    new, _, new_name = RENAMED.get(f"{module}:{name}", f"{RENAMED.get(module, module)}:{name}").partition(":")
+    return None if (new, new_name) == (module, name) else (import_module(_PACKAGE + new), new_name)
+
+
+class _ModuleWithOldNames(ModuleType):
+    """Reads, assigns and deletes each name that it does not have itself at the name's new place.
+
+    Deleting undoes the last assignment, because that is how patchers restore a name that was not in `vars(module)`.
+    """
+
+    _replaced: ClassVar[defaultdict[tuple[str, str], list[object]]] = defaultdict(list)
+    """The values that assignments have replaced, by module and name."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return [each for each in dir(self) if not each.startswith("_")]
+        if self._forwards(name) or name == "__file__":
+            return resolve(self._below_package(), name)
+        if f"{self._below_package()}.{name}" in _OLD_MODULES | _OLD_PACKAGES and not self._has_submodule(name):
+            return import_module(f"{self.__name__}.{name}")
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if self._forwards(name) and (place := _new_place(self._below_package(), name)):
+            with suppress(AttributeError):
+                self._replaced[self.__name__, name].append(getattr(*place))
+            setattr(*place, value)
+        else:
+            super().__setattr__(name, value)
+
+    def __delattr__(self, name: str) -> None:
+        if self._forwards(name) and (place := _new_place(self._below_package(), name)):
+            if replaced := self._replaced[self.__name__, name]:
+                setattr(*place, replaced.pop())
+            else:
+                delattr(*place)
+        else:
+            super().__delattr__(name)
+
+    def __dir__(self) -> list[str]:
+        module = self._below_package()
+        names = {*vars(self), *(old.partition(":")[2] for old in RENAMED if old.startswith(f"{module}:"))}
+        if module in RENAMED:
+            names |= {name for name in dir(import_module(_PACKAGE + RENAMED[module])) if self._forwards(name)}
+        return sorted(names)
+
+    def _below_package(self) -> str:
+        return self.__name__.removeprefix(_PACKAGE)
+
+    def _forwards(self, name: str) -> bool:
+        """Submodules are never forwarded: the import system looks for them, and assigns them, as attributes."""
+        module = self._below_package()
+        if name in vars(self) or name.startswith("__"):
+            return False
+        if f"{module}:{name}" in RENAMED:
+            return True
+        return module in RENAMED and f"{module}.{name}" not in _WATCHED and not self._has_submodule(name)
+
+    def _has_submodule(self, name: str) -> bool:
+        path = vars(self).get("__path__")
+        return bool(path and PathFinder.find_spec(f"{self.__name__}.{name}", path))
+
+
+class _Finder(MetaPathFinder):
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        module = fullname.removeprefix(_PACKAGE)
+        if module == fullname or module not in _WATCHED:
+            return None
+        spec = PathFinder.find_spec(fullname, path, target)
+        if spec is None or spec.loader is None:  # a folder without __init__.py, such as a leftover with __pycache__
+            spec = ModuleSpec(fullname, None, is_package=module in _OLD_PACKAGES)
+        spec.loader = _OldNames(module, spec.loader)
+        return spec
+
+
+class _OldNames(Loader):
+    """Adds the old names to a module. `present` loads the module that has this name today, if there is one."""
+
+    def __init__(self, module: str, present: Any) -> None:
+        self._module = module
+        self._present = present
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        return self._present.create_module(spec) if self._present else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self._present:
+            self._present.exec_module(module)
+            accept_old_members(module)
+        elif self._module in RENAMED and self._module not in _OLD_PACKAGES:  # a package may be only passed through
+            module.__doc__ = import_module(_PACKAGE + RENAMED[self._module]).__doc__
+        if self._module in _OLD_MODULES or self._module in _OLD_PACKAGES:
+            module.__class__ = _ModuleWithOldNames
+
+    def get_code(self, fullname: str) -> CodeType:
+        """The code that `python -m` runs."""
+        if self._present:
+            return self._present.get_code(fullname)
+        new = _PACKAGE + RENAMED.get(self._module, "")
+        run = f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)"
+        return compile(run if self._module in RENAMED else "", fullname, "exec")
+
+    def __getattr__(self, name: str) -> Any:
+        """Delegate everything else, such as `get_source`, to the loader of the present module."""
+        return getattr(self._present, name)
+
+
+# --- arguments and attributes -------------------------------------------------------------------
+
+
 def accept_old_members(module: ModuleType) -> None:
     """Let a loaded module accept the old names in `RENAMED_MEMBERS`."""
-    name = module.__name__.removeprefix(_PACKAGE)
+    prefix = f"{module.__name__.removeprefix(_PACKAGE)}:"
     for target, new_names in RENAMED_MEMBERS.items():
-        if target.startswith(f"{name}:"):
+        if target.startswith(prefix):
             *path, last = target.partition(":")[2].split(".")
             owner = getattr(module, path[0]) if path else module
             member = vars(owner)[last]
-            if not isinstance(member, type):
+            if isinstance(member, type):
+                _accept_old_attributes(member, new_names)
+            else:
                 setattr(owner, last, _with_old_arguments(member, new_names))
-                continue
-            constructor = "__new__" if issubclass(member, tuple) else "__init__"  # a NamedTuple has no __init__
-            if renamed := {old: new for old, new in new_names.items() if ":" not in new}:
-                setattr(member, constructor, _with_old_arguments(getattr(member, constructor), renamed))
-            attributes = {*dir(member), *inspect.get_annotations(member)}
-            for old, new in new_names.items():
-                if ":" in new:
-                    setattr(member, old, _RetiredMember(member, old, new))
-                elif new.partition(".")[0] in attributes:  # others are only arguments of the constructor
-                    setattr(member, old, property(attrgetter(new)))
+
+
+def _accept_old_attributes(owner: type, new_names: dict[str, str]) -> None:
+    constructor = "__new__" if issubclass(owner, tuple) else "__init__"  # a NamedTuple has no __init__
+    if renamed := {old: new for old, new in new_names.items() if ":" not in new}:
+        setattr(owner, constructor, _with_old_arguments(getattr(owner, constructor), renamed))
+    attributes = {*dir(owner), *inspect.get_annotations(owner)}
+    for old, new in new_names.items():
+        if ":" in new:
+            setattr(owner, old, _RetiredMember(owner, old, new))
+        elif new.partition(".")[0] in attributes:  # others are only arguments of the constructor
+            setattr(owner, old, property(attrgetter(new), partial(_assign, new)))
+
+
+def _assign(path: str, instance: object, value: object) -> None:
+    *owners, name = path.split(".")
+    setattr(reduce(getattr, owners, instance), name, value)
 
 
 def _with_old_arguments(function: Any, new_names: dict[str, str]) -> Any:
-    if isinstance(function, classmethod):
-        return classmethod(_with_old_arguments(function.__func__, new_names))
+    if isinstance(function, classmethod | staticmethod):
+        return type(function)(_with_old_arguments(function.__func__, new_names))
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
@@ -653,9 +791,25 @@ def _with_old_arguments(function: Any, new_names: dict[str, str]) -> Any:
                 if ":" in new_names.get(name, ""):
                     return _load(new_names[name])(*args, **named)
             named = {new_names.get(name, name): value for name, value in named.items()}
-        return function(*args, **named)
+        try:
+            return function(*args, **named)
+        except TypeError:
+            if OTHER_CALLS not in new_names or _accepts(function, args, named):
+                raise
+            earlier = _load(new_names[OTHER_CALLS])
+            if not _accepts(earlier, args, named):
+                raise
+        return earlier(*args, **named)
 
     return call
+
+
+def _accepts(function: Any, args: tuple[Any, ...], named: dict[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(*args, **named)
+    except TypeError:
+        return False
+    return True
 
 
 def _load(target: str) -> Any:
@@ -683,48 +837,3 @@ class _RetiredMember:
         member = _load(self._target)
         setattr(self._owner, self._name, member)
         return member
-
-
-def resolve(module: str, name: str) -> Any:
-    """What `name` of an earlier release's `module` is now. Raises AttributeError if there is none."""
-    new, _, new_name = RENAMED.get(f"{module}:{name}", f"{RENAMED.get(module, module)}:{name}").partition(":")
-    if new != module or new_name != name:
-        found = getattr(import_module(_PACKAGE + new), new_name, None)
-        if found is not None:
-            return found
-    raise AttributeError(f"module {_PACKAGE}{module} has no attribute {name}")
-
-
-class _Finder(MetaPathFinder):
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        module = fullname.removeprefix(_PACKAGE)
-        if module == fullname or module not in _OLD_MODULES | _MODULES_WITH_OLD_MEMBERS:
-            return None
-        is_package = any(old.startswith(f"{module}.") for old in _OLD_MODULES)
-        spec = PathFinder.find_spec(fullname, path, target) or ModuleSpec(fullname, None, is_package=is_package)
-        spec.loader = _OldNames(module, spec.loader)
-        return spec
-
-
-class _OldNames(Loader):
-    """Adds the old names to a module. `present` loads the module that has this name today, if there is one."""
-
-    def __init__(self, module: str, present: Loader | None) -> None:
-        self._module = module
-        self._present = present
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        return self._present.create_module(spec) if self._present else None
-
-    def exec_module(self, module: ModuleType) -> None:
-        if self._present:
-            self._present.exec_module(module)
-            accept_old_members(module)
-        if self._module in _OLD_MODULES:
-            vars(module)["__getattr__"] = partial(resolve, self._module)
-
-    def __getattr__(self, name: str) -> Any:
-        """Delegate everything else, such as `get_source`, to the loader of the present module."""
-        return getattr(self._present, name)
