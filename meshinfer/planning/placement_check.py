@@ -61,6 +61,8 @@ def validate_placement(
     leaving = [node for node in nodes if node.takes_nothing]
     if leaving:
         return refuse("nodes", preview_texts.are_leaving(topology, leaving))
+    if unable := [node for node in nodes if placement.engine not in node.engines]:
+        return refuse("build", preview_texts.without_engine(topology, placement.engine, unable))
     without = [node for node in nodes if not holds(node, card)]
     if without and (not may_fetch or missing_layers(topology.nodes, card)):
         return refuse("model", preview_texts.without_files(topology, card, without))

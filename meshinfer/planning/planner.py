@@ -65,7 +65,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, RING, Placement
+from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, RING, Placement
 
 __all__ = ["plan", "predict_placement", "seat_memory", "validate_placement"]
 
@@ -205,6 +205,10 @@ def _eligible(
         for node in topology.nodes
         if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
     ]
+    if unable := [node for node in allowed if DEFAULT_ENGINE not in node.engines]:
+        text = preview_texts.without_engine(topology, DEFAULT_ENGINE, unable)
+        refusals.append(preview_texts.refusal("build", text, [node.node_id for node in unable]))
+        allowed = [node for node in allowed if DEFAULT_ENGINE in node.engines]
     leaving = [node for node in allowed if node.takes_nothing]
     staying = [node for node in allowed if not node.takes_nothing]
     without = [node for node in staying if not may_fetch and not holds(node, card)]

@@ -510,6 +510,11 @@ def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
     return f"{leaving} {_is(nodes)} leaving the mesh and {accepts} no new layers."
 
 
+def without_engine(topology: Topology, engine: str, nodes: Sequence[NodeCard]) -> str:
+    """Nodes lack the engine, so they cannot take part."""
+    return f"The engine {engine} is not available on {names(topology, [node.node_id for node in nodes])}."
+
+
 def none_allowed(topology: Topology, constraints: Constraints) -> str:
     """The constraints exclude every node."""
     if not topology.nodes:

@@ -15,7 +15,7 @@ from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.coordinate import Coordinate
-from meshinfer.topology.placement import ChannelKind, Placement
+from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement
 from meshinfer.topology.speed import NodeSpeed
 
 Count = Annotated[int, between(0, 2**63 - 1)]
@@ -230,6 +230,8 @@ class NodeCard:
     """Says which version of a model replaces which. Empty for models that an earlier release stored."""
     main_node_id: ShortText = field(default="", kw_only=True)
     """On the node of a machine's further GPU: the node that has started it. They share a disk, and fail together."""
+    engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = field(default=(DEFAULT_ENGINE,), kw_only=True)
+    """The engines that its runners can use."""
 
     @property
     def machine_id(self) -> str:

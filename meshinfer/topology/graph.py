@@ -15,6 +15,7 @@ from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.coordinate import Coordinate, distance_seconds
 from meshinfer.topology.link import Link
+from meshinfer.topology.placement import DEFAULT_ENGINE
 
 
 def quantise(value: float) -> float:
@@ -125,6 +126,9 @@ class Topology:
                     tuple((each.kind, *map(quantise, astuple(each.speed))) for each in card.speeds),
                     card.slowdown,
                     card.mlx_channels,
+                    *(
+                        () if card.engines == (DEFAULT_ENGINE,) else (card.engines,)
+                    ),  # earlier releases agree on the rest
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )

@@ -25,6 +25,10 @@ RING: Final = "mlx-ring"
 JACCL: Final = "mlx-jaccl"
 """The same over RDMA on Thunderbolt cables between Macs."""
 
+EngineName = Annotated[str, sized(1, 32)]
+DEFAULT_ENGINE: Final = "mlx"
+"""The engine of cards and placements that name none."""
+
 # An upper bound for input: 1024 layers is four times the deepest published model.
 LayerIndex = Annotated[int, between(0, 1024)]
 MAX_SEATS = 256
@@ -66,6 +70,8 @@ class Placement:
     """How they are encoded between stages. Sums within a tensor group and sampled tokens are always exact."""
     is_fixed: bool = field(default=False, compare=False)
     """A user chose its nodes, layers, strategy or objective, so it is not moved for speed. Not part of the id."""
+    engine: EngineName = DEFAULT_ENGINE
+    """The engine that runs every seat."""
 
     @cached_property
     def placement_id(self) -> PlacementId:
@@ -73,8 +79,9 @@ class Placement:
         seats = tuple((s.node_id, s.start, s.end, s.rank, s.ranks) for s in self.seats)
         content = (self.model_id, self.model_digest, self.layer_count, self.strategy, self.channel)
         encoding = () if self.activations == "exact" else (self.activations,)  # ids of the first release have none
+        engine = () if self.engine == DEFAULT_ENGINE else (("engine", self.engine),)
         reserved = (self.context_tokens, self.concurrency)
-        return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding)).encode()))
+        return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding, *engine)).encode()))
 
     @property
     def pool_tokens(self) -> int:

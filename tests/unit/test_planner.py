@@ -569,3 +569,18 @@ def test_nodes_that_know_only_exact_activations_get_no_others():
     assert "bea knows only exact activations" in refused.refusals[0].explanation
     encoded = plan(cable, LARGE, SMALL, Constraints(activations="int8")).plans[0].placement
     assert isinstance(validate_placement(encoded, old, LARGE), Refusal)
+
+
+def test_nodes_without_the_engine_take_no_part():
+    ada, bea = node_card("ada"), replace(node_card("bea"), engines=("other",))
+    preview = plan(mesh(ada, bea), LARGE, SMALL, ANYTHING)
+    assert {each.placement.node_ids for each in preview.plans} == {(ada.node_id,)}
+    assert [each.explanation for each in preview.refusals if each.constraint == "build"] == [
+        "The engine mlx is not available on bea."
+    ]
+    placement = preview.plans[0].placement
+    other = replace(placement, engine="other")
+    assert other.placement_id != placement.placement_id
+    refused = validate_placement(other, mesh(ada, bea), LARGE)
+    assert isinstance(refused, Refusal)
+    assert refused.explanation == "The engine other is not available on ada."
