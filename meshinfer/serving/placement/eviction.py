@@ -11,28 +11,33 @@ the nodes' clocks need not agree.
 If the model only fits in the memory of busy instances, the request waits, and its origin names their models on its card
 (`NodeCard.awaited`). All nodes then hold new requests for these models back. Otherwise a model that is never idle would
 starve the others.
+
+A pinned model is never evicted, but its KV cache pool shrinks on the same seats.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
 import trio
 
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, UnknownModel
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.plan import Preview
+from meshinfer.planning.pool_sizes import with_pool
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
 from meshinfer.serving.reachability import while_within_reach
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import EVICT, IDLE_TIME, IdleTime, InstanceRef, Place
+from meshinfer.wire.messages import EVICT, IDLE_TIME, IdleTime, InstanceRef, Place, Placed
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +46,8 @@ SETTLE_SECONDS = 0.6
 client often asks another model right after a response."""
 EVICT_SECONDS = 10.0
 """Timeout for an eviction: the runners of all nodes have to exit, and the cards have to show the free memory."""
+EVICTION_ROUNDS = 3
+"""Tries to place a model while others take or free memory. After the last, the request waits for the other models."""
 POLL_SECONDS = 0.05
 
 
@@ -63,10 +70,39 @@ class PinnedInTheWay(NoRoom):
         super().__init__(f"{model_id} does not fit beside the pinned {names}", do="unload that, or add a node")
 
 
+def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
+    """How many of `asks` to try before evicting: a smaller pool is better, as long as it holds one usual context."""
+    return max(1, sum(each.workload.pool_tokens >= usual_tokens for each in asks))
+
+
+async def preview_first(
+    asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
+) -> tuple[Place, Preview]:
+    """The one of `asks` to load, with its preview: the dry run of `Eviction.place_first`.
+
+    If none fits, the result is the refusal of the smallest pool that holds one usual context.
+    """
+    sparing = sparing_count(asks, asks[0].workload.context_tokens)
+    previews: list[tuple[Place, Preview]] = []
+    for ask in asks:
+        if len(previews) >= sparing and any(preview.plans for _, preview in previews):
+            break
+        preview = await preview_of(ask)
+        if preview.plans and not preview.evicts:
+            return ask, preview
+        previews.append((ask, preview))
+    possible = [each for each in previews if each[1].plans]
+    return min(possible, key=lambda each: len(each[1].evicts), default=previews[sparing - 1])
+
+
 class Eviction:
     """Frees memory for this node's requests, and evicts instances whose first stage is here."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+    def __init__(
+        self, this_node: ThisNode, planner: PlannerService, place: Callable[[Place], Awaitable[Placed]]
+    ) -> None:
+        """`place` asks the elected planner."""
+        self._place = place
         self._this_node = this_node
         self._planner = planner
         self._claims: dict[object, set[ModelId]] = {}
@@ -76,16 +112,65 @@ class Eviction:
 
     # --- the origin -----------------------------------------------------------------------------
 
-    def evictable(self, model_id: ModelId) -> list[Instance]:
+    async def place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None = None) -> Placed:
+        """Place the first of `asks` that fits. They ask for the same model, and for less and less memory.
+
+        Args:
+            asks: at least one.
+            evicts: whether idle models may be evicted.
+            sparing: how many of `asks` are tried before any model is evicted: at least one, by default all.
+
+        Raises:
+            NoRoom: none fits. MemoryInUse: one will when other models are idle.
+        """
+        if not evicts:
+            return await self._first_that_fits(asks)
+        model_id = asks[0].model_id
+        for rounds_left in reversed(range(EVICTION_ROUNDS)):
+            before = self._holders(model_id)
+            try:
+                return await self._first_that_fits(asks[:sparing])
+            except NoRoom as error:
+                failure = error
+            try:
+                found = await self._victims(asks, sparing)
+            except PinnedInTheWay as error:
+                if not (rounds_left and (oversized := self._oversized(error.instances))):
+                    raise
+                await self._require_idle(oversized, model_id)
+                for instance in oversized:
+                    await self._shrink(instance)
+                continue
+            if found:
+                await self._evict(found[1], model_id)
+                with suppress(NoRoom):
+                    return await self._place(found[0])
+                await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
+            # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
+            may_evict_elsewhere = found and before and rounds_left
+            if self._holders(model_id) != before or may_evict_elsewhere:
+                continue
+            shortage = None if found else await self._shortage(asks[-1])
+            raise shortage or failure
+        rivals = self._evictable(model_id)
+        raise MemoryInUse(model_id, rivals, rivals)
+
+    async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
+        for ask in asks[:-1]:
+            with suppress(NoRoom):
+                return await self._place(ask)
+        return await self._place(asks[-1])
+
+    def _evictable(self, model_id: ModelId) -> list[Instance]:
         """Instances that may have to make way for a model: outdated ones, and those of models that no node pins."""
         pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
         return [each for each in self._others(model_id) if each.placement.model_id not in pinned or is_outdated(each)]
 
-    def holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
+    def _holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
         """The instances of other models that hold memory, with their epochs."""
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
-    async def victims(self, asks: Sequence[Place], sparing: int | None = None) -> tuple[Place, list[Instance]] | None:
+    async def _victims(self, asks: Sequence[Place], sparing: int | None = None) -> tuple[Place, list[Instance]] | None:
         """One of `asks` that fits without some idle instances, and those instances. None if none fits even so.
 
         The first `sparing` of `asks` (by default all) are all good enough: no instance is evicted only for a larger one of them.
@@ -95,7 +180,7 @@ class Eviction:
             PinnedInTheWay: one fits only without pinned models.
         """
         model_id, smallest = asks[0].model_id, asks[-1]
-        others, evictable = self._others(model_id), self.evictable(model_id)
+        others, evictable = self._others(model_id), self._evictable(model_id)
         if not await self._planner.fits(smallest, evictable):
             if len(evictable) < len(others) and await self._planner.fits(smallest, others):
                 raise PinnedInTheWay(model_id, [each for each in others if each not in evictable])
@@ -121,11 +206,11 @@ class Eviction:
         plans_without = partial(
             self._planner.preview, ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces
         )
-        preview, victims = await plans_without(), self.evictable(ask.model_id)
+        preview, victims = await plans_without(), self._evictable(ask.model_id)
         if preview.plans or not victims:
             return preview
         try:
-            if found := await self.victims([ask]):
+            if found := await self._victims([ask]):
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)
@@ -135,11 +220,11 @@ class Eviction:
         models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
         return replace(preview, evicts=models) if preview.plans else preview
 
-    async def shortage(self, ask: Place) -> NoRoom | None:
+    async def _shortage(self, ask: Place) -> NoRoom | None:
         """The error that says how much memory `ask` lacks even after all evictions; None if memory is not the reason."""
         if ask.placement is not None:
             return None
-        evicted = self.evictable(ask.model_id)
+        evicted = self._evictable(ask.model_id)
         preview = await self._planner.preview(
             ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=evicted
         )
@@ -149,7 +234,7 @@ class Eviction:
             preview.refusals[0].explanation, do="`meshinfer plan MODEL` shows every candidate with its numbers"
         )
 
-    async def evict(self, victims: Sequence[Instance], for_model: ModelId) -> None:
+    async def _evict(self, victims: Sequence[Instance], for_model: ModelId) -> None:
         """Delete `victims`, and wait until this node sees their memory free.
 
         Raises:
@@ -167,7 +252,7 @@ class Eviction:
                 POLL_SECONDS,
             )
 
-    async def require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
+    async def _require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
         """Raises MemoryInUse if one of `instances` is busy."""
         times = await self._idle_times(instances)
         if busy := [each for each in instances if each.instance_id in times and not times[each.instance_id].is_idle]:
@@ -219,6 +304,31 @@ class Eviction:
         except MeshinferError as error:  # a release without eviction
             log.info("%s cannot be evicted now: %s", instance.placement.model_id, error)
             return None
+
+    # --- pools of pinned models -----------------------------------------------------------------
+
+    def _oversized(self, instances: Sequence[Instance]) -> list[Instance]:
+        """Those of `instances` whose pool is larger than one usual context needs."""
+        return [each for each in instances if self._smallest(each.placement) != each.placement]
+
+    async def _shrink(self, instance: Instance) -> None:
+        """Reduce an idle instance's pool to one usual context, on the same seats. Its next long conversation grows it again."""
+        small = replace(self._smallest(instance.placement), channel=DIRECT)
+        workload = Workload(small.context_tokens, small.concurrency, draft=small.draft)
+        ask = Place(small.model_id, workload, Constraints.like(small), small, replaces=True, is_fixed=small.is_fixed)
+        with suppress(NoRoom, Refused):
+            await self.wait_for_resize(await self._place(ask))
+
+    def _smallest(self, placement: Placement) -> Placement:
+        workload = Workload(placement.context_tokens, placement.concurrency)
+        tokens = min(self._this_node.settings.context_tokens, placement.pool_tokens)
+        small = with_pool(workload, tokens, placement.context_tokens)
+        return replace(placement, context_tokens=small.context_tokens)
+
+    async def wait_for_resize(self, placed: Placed) -> None:
+        """Log the new size of a pool, and wait until this node sees it."""
+        log.info("the KV cache of %s holds %d tokens now", placed.placement.model_id, placed.placement.pool_tokens)
+        await self._planner.wait_until_in_view(placed)
 
     # --- waiting for busy models ----------------------------------------------------------------
 

@@ -20,8 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -43,7 +42,7 @@ from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
-from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, PinnedInTheWay
+from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.hand_overs import HandOvers
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
@@ -63,8 +62,6 @@ log = logging.getLogger(__name__)
 PLACE_TIMEOUT_SECONDS = 10.0
 """Timeout for a planner's answer. It covers fetching a model card from a peer and leasing a few candidates, each
 bounded by the call timeout. If the planner dies, the call ends sooner."""
-EVICTION_ROUNDS = 3
-"""Tries to place a model while others take or free memory. After the last, the request waits for the other models."""
 LOAD_WAIT_SECONDS = 20.0
 """How long an explicit load waits for busy models. Unlike a request, it shows no progress meanwhile."""
 ASKS_AT_ONCE = 4
@@ -85,8 +82,8 @@ class PlannerClient:
         self.is_deleted = planner.is_deleted
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
-        self.eviction = Eviction(this_node, planner)
-        self.growth = PoolGrowth(this_node, planner, self.place_first)
+        self.eviction = Eviction(this_node, planner, self.place)
+        self.growth = PoolGrowth(this_node, planner, self.eviction)
         self.loads = RememberedLoads(this_node)
         self._asks = defaultdict[ModelId, trio.CapacityLimiter](lambda: trio.CapacityLimiter(ASKS_AT_ONCE))
 
@@ -168,64 +165,14 @@ class PlannerClient:
         if not is_repair and (chosen := self.loads.options_for(ask.model_id)):
             try:
                 chosen = replace(chosen, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
-                return await self.place_first([chosen], True)
+                return await self.eviction.place_first([chosen], True)
             except (NoRoom, BadInput, UnknownModel) as error:
                 log.info("%s is placed without the options of its last load: %s", ask.model_id, error)
         limit = ask.workload.context_tokens
         if tokens > limit:
             limit = context_limit((await self._this_node.model_cards.get(ask.model_id)).card)
-        sizes = pool_sizes(ask.workload, min(tokens, limit), limit)
-        roomy = sum(each.pool_tokens >= ask.workload.context_tokens for each in sizes)
-        return await self.place_first([replace(ask, workload=each) for each in sizes], True, max(1, roomy))
-
-    async def place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None = None) -> Placed:
-        """Place the first of `asks` that fits. They ask for the same model, and for less and less memory.
-
-        Args:
-            asks: at least one.
-            evicts: whether idle models may be evicted.
-            sparing: how many of `asks` are tried before any model is evicted: at least one, by default all.
-
-        Raises:
-            NoRoom: none fits. MemoryInUse: one will when other models are idle.
-        """
-        if not evicts:
-            return await self._first_that_fits(asks)
-        model_id = asks[0].model_id
-        for rounds_left in reversed(range(EVICTION_ROUNDS)):
-            before = self.eviction.holders(model_id)
-            try:
-                return await self._first_that_fits(asks[:sparing])
-            except NoRoom as error:
-                failure = error
-            try:
-                found = await self.eviction.victims(asks, sparing)
-            except PinnedInTheWay as error:
-                if not (rounds_left and (oversized := self.growth.oversized(error.instances))):
-                    raise
-                await self.eviction.require_idle(oversized, model_id)
-                for instance in oversized:
-                    await self.growth.shrink(instance)
-                continue
-            if found:
-                await self.eviction.evict(found[1], model_id)
-                with suppress(NoRoom):
-                    return await self.place(found[0])
-                await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
-            # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
-            may_evict_elsewhere = found and before and rounds_left
-            if self.eviction.holders(model_id) != before or may_evict_elsewhere:
-                continue
-            shortage = None if found else await self.eviction.shortage(asks[-1])
-            raise shortage or failure
-        rivals = self.eviction.evictable(model_id)
-        raise MemoryInUse(model_id, rivals, rivals)
-
-    async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
-        for ask in asks[:-1]:
-            with suppress(NoRoom):
-                return await self.place(ask)
-        return await self.place(asks[-1])
+        asks = [replace(ask, workload=each) for each in pool_sizes(ask.workload, min(tokens, limit), limit)]
+        return await self.eviction.place_first(asks, True, sparing_count(asks, ask.workload.context_tokens))
 
     async def load(self, ask: Place) -> Instance:
         """Place a model for a user. Idle models are evicted, and busy ones get `LOAD_WAIT_SECONDS` to become idle."""
@@ -233,7 +180,7 @@ class PlannerClient:
         with self.eviction.claim() as wait_for:
             while True:
                 try:
-                    return await self.see(await self.place_first([ask], True))
+                    return await self.see(await self.eviction.place_first([ask], True))
                 except MemoryInUse as error:
                     if trio.current_time() >= give_up_at:
                         raise
@@ -250,7 +197,7 @@ class PlannerClient:
         elif chosen is not None:
             sizes = [] if chosen.placement else pool_sizes(chosen.workload, 1, chosen.workload.context_tokens)
             asks = [replace(chosen, workload=each, least_pool_tokens=1) for each in sizes or [chosen.workload]]
-            await self.place_first(asks, False)
+            await self.eviction.place_first(asks, False)
 
     def _usual_constraints(self) -> Constraints:
         return Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")

@@ -7,13 +7,11 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     3. a new placement, on any nodes and with other cuts, then the same after evicting
 
 A placement that a user has fixed stays on its nodes. Running sessions are reopened in the new epoch, as after a failover.
-The pool of a pinned model shrinks in the same way when another model needs the memory.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial, reduce
@@ -22,10 +20,9 @@ from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes, with_pool
+from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
@@ -33,25 +30,14 @@ from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place, Placed
 from meshinfer.wire.requests import NotReady
 
-log = logging.getLogger(__name__)
-
 
 class PoolGrowth:
-    """Grows pools for this node's requests.
+    """Grows pools for this node's requests."""
 
-    Args:
-        place_first: places the first of some requests that fits; evicts idle models if its second argument is true.
-    """
-
-    def __init__(
-        self,
-        this_node: ThisNode,
-        planner: PlannerService,
-        place_first: Callable[[Sequence[Place], bool], Awaitable[Placed]],
-    ) -> None:
+    def __init__(self, this_node: ThisNode, planner: PlannerService, eviction: Eviction) -> None:
         self._this_node = this_node
         self._planner = planner
-        self._place_first = place_first
+        self._eviction = eviction
         self._growing = Locks[ModelId]()
         self._longest: dict[ModelId, tuple[Hashable, int]] = {}
         """By model, the memory of the nodes at the last request, and the longest context that it holds."""
@@ -104,43 +90,21 @@ class PoolGrowth:
             same_seats, anywhere = _asks(running[0].placement, tokens, limit, avoid)
             try:
                 if is_needed:
-                    await self._resized(await self._either(same_seats, anywhere))
+                    await self._eviction.wait_for_resize(await self._either(same_seats, anywhere))
                 elif same_seats:
                     with suppress(NoRoom):
-                        await self._resized(await self._place_first(same_seats, False))
+                        await self._eviction.wait_for_resize(await self._eviction.place_first(same_seats, False))
             except Refused as error:
                 raise NotReady(error) from error
 
-    def oversized(self, instances: Sequence[Instance]) -> list[Instance]:
-        """Those of `instances` whose pool is larger than one usual context needs."""
-        return [each for each in instances if self._smallest(each.placement) != each.placement]
-
-    async def shrink(self, instance: Instance) -> None:
-        """Reduce an idle instance's pool to one usual context, on the same seats. Its next long conversation grows it again."""
-        small = replace(self._smallest(instance.placement), channel=DIRECT)
-        workload = Workload(small.context_tokens, small.concurrency, draft=small.draft)
-        ask = Place(small.model_id, workload, Constraints.like(small), small, replaces=True, is_fixed=small.is_fixed)
-        with suppress(NoRoom, Refused):
-            await self._resized(await self._place_first([ask], False))
-
-    def _smallest(self, placement: Placement) -> Placement:
-        workload = Workload(placement.context_tokens, placement.concurrency)
-        tokens = min(self._this_node.settings.context_tokens, placement.pool_tokens)
-        small = with_pool(workload, tokens, placement.context_tokens)
-        return replace(placement, context_tokens=small.context_tokens)
-
     async def _either(self, same_seats: Sequence[Place], anywhere: Sequence[Place]) -> Placed:
         try:
-            return await self._place_first(same_seats, True)
+            return await self._eviction.place_first(same_seats, True)
         except NoRoom as first:
             try:
-                return await self._place_first(anywhere, True)
+                return await self._eviction.place_first(anywhere, True)
             except NoRoom as second:
                 raise first if isinstance(first, MemoryInUse) else second from None
-
-    async def _resized(self, placed: Placed) -> None:
-        log.info("the KV cache of %s holds %d tokens now", placed.placement.model_id, placed.placement.pool_tokens)
-        await self._planner.wait_until_in_view(placed)
 
 
 def _asks(old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId]) -> tuple[list[Place], list[Place]]:

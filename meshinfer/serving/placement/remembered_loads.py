@@ -54,7 +54,8 @@ class RememberedLoads:
         """An ordered set."""
         self._changed = trio.Event()
         self._unsaved = trio.Event()
-        self._writing = trio.Lock()
+        self._saved = trio.Event()
+        """Set when the file has all changes up to now."""
 
     def options_for(self, model_id: ModelId) -> Place | None:
         """How the user has loaded this model."""
@@ -65,14 +66,14 @@ class RememberedLoads:
         self._loads[ask.model_id] = replace(ask, replaces=False)
         self._wanted[ask.model_id] = None
         self._changed.set()
-        await self._write()
+        await self._save().wait()
 
     async def forget(self, model_id: ModelId) -> bool:
         """Returns whether there was an entry."""
         self._wanted.pop(model_id, None)
         if self._loads.pop(model_id, None) is None:
             return False
-        await self._write()
+        await self._save().wait()
         return True
 
     def deleted(self, deletion: Deletion) -> None:
@@ -88,7 +89,12 @@ class RememberedLoads:
                 continue
             self._wanted.pop(model_id, None)
             if not deletion.is_automatic and self._loads.pop(model_id, None):
-                self._unsaved.set()
+                self._save()
+
+    def _save(self) -> trio.Event:
+        """Have `run`, the only writer, write the file. Returns an event that is set afterwards."""
+        self._unsaved.set()
+        return self._saved
 
     async def run(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         """Call `load` for wanted models that have no instance, until cancelled."""
@@ -96,9 +102,10 @@ class RememberedLoads:
             nursery.start_soon(self._keep_loaded, load)
             while True:
                 await self._unsaved.wait()
-                self._unsaved = trio.Event()
+                saved, self._saved, self._unsaved = self._saved, trio.Event(), trio.Event()
                 with trio.CancelScope(shield=True):  # the agent may end right after an unload
                     await self._write()
+                saved.set()
 
     async def _keep_loaded(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         watch = self._this_node.mesh.changes()
@@ -158,9 +165,8 @@ class RememberedLoads:
             return []
 
     async def _write(self) -> None:
-        async with self._writing:
-            content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
-            try:
-                await trio.to_thread.run_sync(write_atomically, self._path, content)
-            except OSError as error:
-                log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
+        content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
+        try:
+            await trio.to_thread.run_sync(write_atomically, self._path, content)
+        except OSError as error:
+            log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
