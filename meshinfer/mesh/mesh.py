@@ -227,8 +227,6 @@ class Mesh:
         """True while this node is resuming: others may have declared it dead, and it may not know yet what they did."""
         return self._driver.is_resuming()
 
-    is_waking = is_resuming  # the name in earlier releases
-
     def blame(self, node: NodeId) -> None:
         """The data path has lost `node`: a channel to it broke, or its step was late. It is pinged at once."""
         self._driver.tell(Blamed(node))

@@ -196,7 +196,7 @@ def test_deep_models_are_placed_if_the_local_search_finds_nothing(seed: int, mon
 
 
 def test_retired_enumeration_yields_the_orders_that_fit():
-    problem = deep_problem(0)
+    problem = deep_problem(2)
     hosts = [problem.host(index) for index in range(3)]
     search = OrderSearch(hosts, lambda *_: 0, lambda *_: 0)
     every = [order for size in (1, 2, 3) for order in permutations(range(3), size)]
