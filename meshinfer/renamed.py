@@ -323,6 +323,8 @@ RENAMED = {
     "engine.blas:use_openblas": "retired.cpu_kernels:use_openblas",
     "engine.keeping:KEPT_SECONDS": "engine.session_caches:HOLD_SECONDS",
     "engine.keeping:Keeper": "engine.session_caches:SessionTable",
+    "engine.batching:Batcher": "retired.batching:Batcher",
+    "engine.batching:MicroBatches": "retired.batching:RotatingMicroBatches",
     "engine.loader:Progress": "engine.loader:LoadObserver",
     "engine.loader:Seat": "engine.loader:LoadedSeat",
     "engine.replay_log:Rows": "engine.replay_log:StepOutputs",

@@ -17,8 +17,6 @@ Modules that use MLX are imported inside functions here, because `prepare_proces
 from __future__ import annotations
 
 import argparse
-import gc
-import importlib
 import json
 import logging
 import os
@@ -32,23 +30,23 @@ from collections.abc import Callable
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import msgspec
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import end_with_a_starved_thread
+from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu
 from meshinfer.engine.mlx.platform import Platform, prepare_process
-from meshinfer.models.context import longest_context
-from meshinfer.models.filenames import CONFIG, TENSOR_USES
-from meshinfer.models.json_file import read_json
+from meshinfer.models.filenames import TENSOR_USES
 from meshinfer.pipeline.agent_connection import AgentConnection
 from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
+from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.system.priority import lower_priority
 from meshinfer.wire.runner_control import (
@@ -68,17 +66,7 @@ from meshinfer.wire.runner_control import (
 )
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
-if TYPE_CHECKING:  # these import MLX
-    from meshinfer.engine.mlx.draft_model import DraftModel
-    from meshinfer.engine.mlx.loader import LoadedSeat
-
 log = logging.getLogger(__name__)
-
-_FREED_BUFFERS_BYTES = 256 * 1024**2
-"""Freed buffers that MLX may keep for reuse: the temporaries of a prefill chunk, as the planner has counted them, but at most
-this much. More would exceed the memory that the seat was promised."""
-_FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2
-"""On a CPU, new buffers cost next to nothing. This is enough for decode steps."""
 
 
 def main() -> None:
@@ -155,12 +143,13 @@ def be_seat(connection: socket.socket) -> NoReturn:
     first: queue.Queue[LoadSeat] = queue.Queue(1)
     agent.start(_AgentMessages(mailbox, agent, first, files_stored).obey)
     try:
-        platform = prepare_process(only_models=True)
-        from meshinfer.engine.mlx.memory import reporting_out_of_memory  # noqa: PLC0415 - after prepare_process
-
-        with reporting_out_of_memory():
-            _import_engine()
-            _work(platform, first.get(), mailbox, progress, agent, files_stored)
+        engine = find_engine()
+        device = engine.prepare()
+        load = first.get()
+        log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
+        progress.timer = device.timer
+        with engine.reporting_out_of_memory():
+            _work(engine, load, mailbox, progress, agent, files_stored)
     except MeshinferError as error:
         peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
         agent.send(RunnerFailed(error.code, error.what[:2048], error.expected[:512], error.do[:512], peak_bytes))
@@ -211,69 +200,24 @@ class _AgentMessages:
                     self._agent.send(ConnectionTaken())
 
 
-def _import_engine() -> None:
-    """Import what `_work` needs (0.2 s in addition to MLX), and run one matrix product so that MLX starts its
-    threads.
-    """
-    import mlx.core as mx  # noqa: PLC0415 - after prepare_process
-
-    for module in ("loader", "memory", "stepping"):
-        importlib.import_module(f"meshinfer.engine.{module}")
-    importlib.import_module("meshinfer.pipeline.seat_loop")
-    mx.eval(mx.zeros((8, 8)) @ mx.zeros((8, 8)))
-
-
 def _work(
-    platform: Platform,
+    engine: Engine,
     load: LoadSeat,
     mailbox: Mailbox,
     progress: RunnerCounters,
     agent: AgentConnection,
     files_stored: threading.Event,
 ) -> NoReturn:
-    """Load the seat, then run steps. Only this thread may use MLX."""
-    log.info("seat %d computes on %s, %s", load.seat_index, platform.accelerator, platform.blas)
-    progress.timer = platform.timer
-    from meshinfer.engine.mlx.loader import load_seat  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.mlx.memory import bound_freed_buffers, bound_queued_work, read_memory, wire_weights  # noqa: PLC0415
-    from meshinfer.engine.mlx.stepping import Stepper  # noqa: PLC0415
-    from meshinfer.pipeline.scheduler import max_step_tokens  # noqa: PLC0415
-    from meshinfer.pipeline.seat_loop import SeatLoop  # noqa: PLC0415
-
+    """Load the seat, then run steps. Only this thread may use the engine."""
     began = time.monotonic()
-    most = _FREED_BUFFERS_BYTES_ON_CPU if platform.computes_float32 else _FREED_BUFFERS_BYTES
-    bound_freed_buffers(min(load.prefill_bytes or load.memory_limit_bytes // 8 or most, most))
     load.placement.validate()
-    share = start, end, rank, ranks = _share(load)
-    loaded = load_seat(
-        Path(load.model_path),
-        start,
-        end,
-        rank=rank,
-        ranks=ranks,
-        computes_float32=platform.computes_float32,
-        keeps_weights=platform.keeps_weights,
-        progress=lambda done, total, following: agent.send(Loading(done, total, following)),
-        still_come=lambda: not files_stored.is_set(),
+    share = _, end, _, _ = _share(load)
+    stepper = engine.load(
+        load,
+        lambda done, total, following: agent.send(Loading(done, total, following)),
+        lambda: not files_stored.is_set(),
     )
-    stepper = Stepper(
-        loaded,
-        max_rows=load.placement.concurrency,
-        max_tokens=max_step_tokens(load),
-        context_tokens=load.placement.context_tokens,
-    )
-    weight_bytes = read_memory().active
-
-    def drop_draft() -> None:
-        stepper.draft = None
-        gc.collect()
-        wire_weights(weight_bytes)  # otherwise KV caches would be wired in its place
-
-    if load.draft_path:
-        stepper.draft = _load_draft(platform, load, loaded, agent)
-        if stepper.draft is None:
-            drop_draft()
-    memory = read_memory()
+    memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
     size = str(stepper.vocab_size)
     # -P as for the runner itself: do not import modules from the current directory.
@@ -282,8 +226,6 @@ def _work(
     if end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
-        if load.working_bytes and not platform.computes_float32:
-            bound_queued_work(memory.active + load.working_bytes)
         rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
         before = load.placement
         load = replace(
@@ -296,39 +238,12 @@ def _work(
         )
         load.placement.validate()
         after = load.placement
-        if not after.draft and stepper.draft is not None:
-            drop_draft()
         if (_share(load), after.model_digest) != (share, before.model_digest):
             raise ProtocolError(
                 f"a rebinding of layers and rank {share} to {_share(load)}",
                 expected="the same layers, rank and model",
             )
-
-
-def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, agent: AgentConnection) -> DraftModel | None:
-    """Load the draft model. Without it the seat works, too, so an error is only logged."""
-    from meshinfer.engine.mlx.draft_model import DraftModel  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.mlx.loader import load_seat  # noqa: PLC0415
-
-    directory, done = Path(load.draft_path), loaded.weight_bytes
-    try:
-        seat = load_seat(
-            directory,
-            0,
-            None,
-            computes_float32=platform.computes_float32,
-            keeps_weights=platform.keeps_weights,
-            progress=lambda own, total, following: agent.send(Loading(done + own, done + total, following)),
-        )
-    except MeshinferError as error:
-        log.warning("the draft model cannot be loaded: %s", error)
-        return None
-    longest = longest_context(read_json(directory / CONFIG)) or load.placement.context_tokens
-    draft = DraftModel(seat, longest, loaded.vocab_size)
-    if not draft.can_guess:
-        log.warning("the draft model cannot drop wrong guesses from its caches, so it is not used")
-        return None
-    return draft
+        engine.rebind(load)
 
 
 def _share(load: LoadSeat) -> tuple[int, int, int, int]:
@@ -363,20 +278,14 @@ def _report(error: MeshinferError) -> str:
 
 
 def _describe(directory: Path, model_id: str, digest: str) -> str:
-    prepare_process(only_models=True)
-    from meshinfer.engine.mlx.describe import describe_with_uses  # noqa: PLC0415 - after prepare_process
-
-    card, uses = describe_with_uses(directory, parse_model_id(model_id), digest)
+    card, uses = find_engine().describe(directory, parse_model_id(model_id), digest)
     listed = [(file, tensor, *use) for (file, tensor), use in uses.items()]
     (directory / TENSOR_USES).write_text(json.dumps(listed), encoding="utf-8")
     return msgspec.json.encode(card).decode()
 
 
 def _check(directory: Path) -> str:
-    prepare_process(only_models=True)
-    from meshinfer.engine.mlx.loader import check_runs  # noqa: PLC0415 - after prepare_process
-
-    check_runs(directory)
+    find_engine().check(directory)
     return json.dumps({"runs": True})
 
 
@@ -425,15 +334,11 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:
     given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
     if len(given) != len(named):
         raise BadInput(f"{len(given)} shapes for {len(named)} kinds", expected="one for each, or none")
-    platform = prepare_process(only_models=True)
-    from meshinfer.engine.mlx.memory_trial import TRIAL_SECONDS, try_memory  # noqa: PLC0415 - after prepare_process
-    from meshinfer.engine.mlx.speed import measure_speeds  # noqa: PLC0415
-
+    engine = find_engine()
+    engine.prepare()
     wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
     began = time.monotonic()
-    for_kinds = seconds - (TRIAL_SECONDS if memory_bytes else 0.0)
-    measured = measure_speeds(list(zip(named, given, strict=True)), platform, for_kinds)
-    memory = try_memory(memory_bytes) if memory_bytes else None
+    measured, memory = engine.measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began)).decode()
 
 

@@ -29,8 +29,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-import mlx.core as mx
-
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.steps import CacheOperation
 
@@ -47,8 +45,8 @@ class Forward:
     rows: tuple[tuple[int, int, int], ...]
     """Per row: session, number of its tokens in the cache, number of its tokens in this forward pass."""
     samples: bool
-    tokens: mx.array
-    """[rows, length], int32."""
+    tokens: Sequence[Sequence[int]]
+    """Token ids: rows of equal length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +120,6 @@ class MicroBatches:
         micro_batches: their wanted number. One is best if nothing is gained by having several on their way, because a
             forward pass reads the weights once for all its sequences.
         prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
-        chunk_tokens: usual number of prompt tokens per forward pass.
         guesses: whether forward passes may contain guesses. The caches must be able to drop their last tokens.
         draft: guesses the next tokens of a session, given all of its tokens. It is asked if there is only one sequence, whose
             text does not repeat itself: with several, its work would delay the others.
@@ -134,7 +131,6 @@ class MicroBatches:
         micro_batches: int,
         *,
         prompts_at_once: int,
-        chunk_tokens: int,
         guesses: bool = False,
         draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
         spare_tokens: Callable[[], int] = lambda: sys.maxsize,
@@ -146,7 +142,6 @@ class MicroBatches:
         self._prompts: list[_Prompt] = []
         """The first `prompts_at_once` take turns."""
         self._prompts_at_once = prompts_at_once
-        self._chunk_tokens = chunk_tokens
         self._guesses, self._draft = guesses, draft
         self._operations: list[CacheOperation] = []
         """Those that no step has carried to the stages yet."""
@@ -287,12 +282,6 @@ class MicroBatches:
             taking_turns.append(min(self._prompts, key=lambda prompt: prompt.last - prompt.position))
         return {prompt.session: range(prompt.position, prompt.last) for prompt in taking_turns}
 
-    def next_tokens(self, *, waited_for_prompt: bool = False) -> Forward | None:
-        """`decode` for the first micro-batch that is `ready`. None if there is none."""
-        self.regroup()
-        ready = self.ready(waited_for_prompt=waited_for_prompt)
-        return self.decode(ready[0]) if ready else None
-
     def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize) -> Forward:
         """The decode step of a `ready` micro-batch. With draft tokens, a sequence has at most `most_tokens`."""
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
@@ -306,24 +295,11 @@ class MicroBatches:
             guess = guess[: most_tokens - 1]
             chosen.rows[0].guessed = len(guess)
         rows = tuple((row.session, row.position, 1 + len(guess)) for row in chosen.rows)
-        tokens = mx.array([[row.token, *guess] for row in chosen.rows], mx.int32)
+        tokens = [(row.token, *guess) for row in chosen.rows if row.token is not None]
         for row in chosen.rows:
             row.position += 1 + len(guess)
             row.token = None
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
-
-    def next_chunk(self, limit: int = 0) -> Forward | None:
-        """`prefill` for the next prompt, in rotation. None if there is none to read.
-
-        Args:
-            limit: maximum number of its tokens; 0: `chunk_tokens`.
-        """
-        self._join_read()
-        if not self._prompts:
-            return None
-        prompt = self._prompts.pop(0)
-        self._prompts.insert(min(self._prompts_at_once - 1, len(self._prompts)), prompt)
-        return self.prefill(prompt.session, limit or self._chunk_tokens)
 
     def prefill(self, session: int, most_tokens: int) -> Forward:
         """The next chunk of one of the `prompts`."""
@@ -331,7 +307,7 @@ class MicroBatches:
         cache, start = self._batch_of(prompt), prompt.position
         prompt.position = min(start + most_tokens, prompt.last)
         self.reads_prompt()
-        tokens = mx.array([list(prompt.token_ids[start : prompt.position])], mx.int32)
+        tokens = [prompt.token_ids[start : prompt.position]]
         return Forward(cache, ((prompt.session, start, prompt.position - start),), samples=False, tokens=tokens)
 
     def reads_prompt(self) -> None:
@@ -459,37 +435,3 @@ class MicroBatches:
         else:
             self._log("free", of.cache)
             self._micro_batches.remove(of)
-
-
-class Batcher(MicroBatches):
-    """A single micro-batch, whose tokens are waited for. Only tests and programs for earlier releases use it.
-
-    Args:
-        forward: runs a forward pass in the pipeline. It may return before the pass has finished.
-        take_tokens: waits for the tokens of the latest forward pass, one for each row.
-        max_rows: maximum number of sequences. The caller observes it.
-        prompts_at_once: as for `MicroBatches`.
-        chunk_tokens: as for `MicroBatches`.
-    """
-
-    def __init__(
-        self,
-        forward: Callable[[Forward], None],
-        take_tokens: Callable[[], Sequence[int]],
-        *,
-        max_rows: int,
-        prompts_at_once: int,
-        chunk_tokens: int,
-    ) -> None:
-        super().__init__(1, prompts_at_once=min(prompts_at_once, max_rows), chunk_tokens=chunk_tokens)
-        self._forward = forward
-        self._take_tokens = take_tokens
-
-    def advance(self) -> None:
-        """Run one turn: a token for each running sequence, then one chunk of a prompt."""
-        if (forward := self.next_tokens()) is not None:
-            self._forward(forward)
-            for (session, _, _), token in zip(forward.rows, self._take_tokens(), strict=True):
-                self.sampled(session, token)
-        if (forward := self.next_chunk()) is not None:
-            self._forward(forward)

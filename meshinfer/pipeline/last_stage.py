@@ -12,12 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.mlx.platform import uses_gpu_path
-from meshinfer.engine.mlx.sampling import Sample, SampleInput, needs_history, sample_tokens
+from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, find_engine, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
 from meshinfer.wire.records import GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepControl
@@ -52,11 +50,18 @@ class _Session:
 class LastStage:
     """Samples all sessions of an instance, at its last stage."""
 
-    def __init__(self, send: SendRecord, vocab_size: int, max_sessions: int, grammars: Grammars | None = None) -> None:
-        """Without `grammars`, sessions that have a grammar are refused."""
+    def __init__(
+        self,
+        send: SendRecord,
+        vocab_size: int,
+        max_sessions: int,
+        grammars: Grammars | None = None,
+        sampler: Sampler | None = None,
+    ) -> None:
+        """Without `grammars`, sessions that have a grammar are refused. Without `sampler`, the default engine samples."""
         self._send = send
         self._grammars = grammars
-        self._is_on_gpu = uses_gpu_path()
+        self._sampler = sampler or find_engine().sampler()
         self._vocab_size = vocab_size
         self._max_sessions = max_sessions
         self._sessions: dict[int, _Session] = {}
@@ -99,8 +104,8 @@ class LastStage:
         self,
         control: StepControl,
         token_ids: Sequence[Sequence[int]],
-        logits: Any,
-        run_ahead: Callable[[Any], None] | None = None,
+        logits: Array,
+        run_ahead: Callable[[Array], None] | None = None,
     ) -> StepAnswer:
         """Finish a step that has passed all stages, and build the answer for the first stage.
 
@@ -142,13 +147,14 @@ class LastStage:
             # gossip, that this instance does not continue.
             self._grammars.clear()
 
-    def _confirm(self, row: _Session, token_ids: Sequence[int], logits: Any) -> Iterator[SampledToken]:
+    def _confirm(self, row: _Session, token_ids: Sequence[int], logits: Array) -> Iterator[SampledToken]:
         """Sample the next token, and further ones as long as the step's input had guessed them.
 
         A token depends only on its logits, seed and index. So all are the same as without guesses.
         """
         seen = row.seen
-        all_drawn = self._draw_at_once(row, logits) if self._is_on_gpu and not row.start.has_grammar else None
+        at_once = self._sampler.waits_for_device and not row.start.has_grammar
+        all_drawn = self._draw_at_once(row, logits) if at_once else None
         for index in range(len(token_ids)):
             row.seen = seen[: len(seen) - len(token_ids) + index + 1]
             drawn = all_drawn[index] if all_drawn else self._draw([row], logits[index : index + 1])[0]
@@ -157,7 +163,7 @@ class LastStage:
             if token.finish or index + 1 == len(token_ids) or token_ids[index + 1] != token.token_id:
                 return
 
-    def _draw_at_once(self, row: _Session, logits: Any) -> list[Sample] | None:
+    def _draw_at_once(self, row: _Session, logits: Array) -> list[Sample] | None:
         """Sample after each token of a step with guesses, with one wait for the GPU. None if that fails for some of them."""
         first, count = self._next(row), len(logits)
         inputs = [
@@ -165,7 +171,7 @@ class LastStage:
             for index in range(count)
         ]
         try:
-            return sample_tokens(logits, inputs, self._vocab_size)
+            return self._sampler.sample(logits, inputs, self._vocab_size)
         except MeshinferError:
             return None
 
@@ -195,10 +201,10 @@ class LastStage:
         return self._sessions[number]
 
     def _draw(
-        self, rows: Sequence[_Session], logits: Any, meanwhile: Callable[[Any], None] | None = None
+        self, rows: Sequence[_Session], logits: Array, meanwhile: Callable[[Array], None] | None = None
     ) -> list[Sample | MeshinferError]:
         try:
-            return list(sample_tokens(logits, [self._next(row) for row in rows], self._vocab_size, meanwhile))
+            return list(self._sampler.sample(logits, [self._next(row) for row in rows], self._vocab_size, meanwhile))
         except MeshinferError as error:
             if len(rows) == 1:
                 return [error]

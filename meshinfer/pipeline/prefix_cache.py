@@ -5,7 +5,7 @@
                    └──a session starts with these tokens───┘
 
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
-(`engine.mlx.replay_log`), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
+(a *replay log*), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
 caches are valid up to the first token that differs.
 
@@ -30,11 +30,10 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Generic, Protocol, Self, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.mlx.kv_cache import Entry
-from meshinfer.engine.mlx.replay_log import ReplayLog
 from meshinfer.wire.steps import SessionStart
 
 LEAST_SHARED_TOKENS = 32
@@ -52,6 +51,45 @@ _COMPARED_TOKENS = 256
 """Tokens that are compared at once."""
 
 
+class SequenceCache(Protocol):
+    """An engine's KV cache of one sequence, for the layers of one stage."""
+
+    @property
+    def lowest(self) -> int:
+        """The fewest tokens to which it can be truncated: its length, if it has a sliding window or a recurrent state."""
+        ...
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def copy(self) -> Self: ...
+
+    def shorten(self, length: int) -> None:
+        """Truncate it, and free the rest of its memory."""
+        ...
+
+
+class OutputLog(Protocol):
+    """An engine's replay log: the outputs of one stage for the tokens of one sequence."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def copy(self) -> Self: ...
+
+    def cut(self, length: int) -> None:
+        """Drop the outputs from this position on."""
+        ...
+
+    def keep_end(self, most_bytes: int) -> None:
+        """Drop the first outputs, so that at most `most_bytes` are left."""
+        ...
+
+
+_Cache = TypeVar("_Cache", bound=SequenceCache)
+_Log = TypeVar("_Log", bound=OutputLog)
+
+
 def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
     """Length of the common prefix. Both must be lists, or both tuples."""
     most = min(len(one), len(other))
@@ -63,7 +101,7 @@ def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
 
 
 @dataclass(slots=True)
-class Trace:
+class Trace(Generic[_Log]):
     """The state of one running session on this stage."""
 
     session_id: SessionId
@@ -71,7 +109,7 @@ class Trace:
     """All tokens with which it starts were computed before: it had already produced tokens."""
     tokens: list[int] = field(default_factory=list[int])
     """The tokens in its caches."""
-    log: ReplayLog | None = None
+    log: _Log | None = None
     """Outputs for `tokens`, or for the last of them. None on the last stage, or if the log was dropped."""
     promised: bool = False
     """The first stage was told that the log can be replayed, and the session has not joined the batch since."""
@@ -85,12 +123,12 @@ class Trace:
 
 
 @dataclass(slots=True, eq=False)
-class KeptCaches:
+class KeptCaches(Generic[_Cache, _Log]):
     """The caches of a session that does not run any more."""
 
     tokens: list[int]
-    caches: Entry
-    log: ReplayLog | None
+    caches: _Cache
+    log: _Log | None
     is_interrupted: bool = False
     """The session had not ended, and its origin may be about to reopen it."""
 
@@ -103,12 +141,12 @@ class KeptCaches:
         shared = shared_length(self.tokens, tokens)
         return shared if shared == len(self.tokens) or self.caches.lowest <= shared else 0
 
-    def copy(self) -> KeptCaches:
+    def copy(self) -> KeptCaches[_Cache, _Log]:
         """A copy that can be changed. Both share the arrays until one of them changes."""
         return KeptCaches(list(self.tokens), self.caches.copy(), self.log.copy() if self.log else None)
 
 
-class SessionTable:
+class SessionTable(Generic[_Cache, _Log]):
     """The sessions of one stage.
 
     Args:
@@ -125,9 +163,9 @@ class SessionTable:
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
         self.keeps_log_ends = False
         """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
-        self._running: dict[int, Trace] = {}
+        self._running: dict[int, Trace[_Log]] = {}
         """Sessions that a step has started and none has ended, by number."""
-        self._kept: list[KeptCaches] = []
+        self._kept: list[KeptCaches[_Cache, _Log]] = []
         """In the order of their last use."""
         self._held_until = math.inf
         """When places are no longer reserved for interrupted sessions; infinite while the pipeline is broken."""
@@ -159,7 +197,7 @@ class SessionTable:
         """Tokens of the pool that are reserved for interrupted sessions."""
         return sum(len(kept.tokens) for kept in self._kept if kept.is_interrupted) if now < self._held_until else 0
 
-    def running(self, number: int) -> Trace | None:
+    def running(self, number: int) -> Trace[_Log] | None:
         return self._running.get(number)
 
     def positions(self) -> dict[int, int]:
@@ -177,13 +215,13 @@ class SessionTable:
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
             self._running[start.number] = Trace(start.session_id, start.resumed and start.emitted > 0)
 
-    def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
+    def end(self, numbers: Sequence[int]) -> dict[int, Trace[_Log]]:
         """End sessions. Returns those that were running."""
         return {number: self._running.pop(number) for number in numbers if number in self._running}
 
     # --- kept caches ----------------------------------------------------------------------------
 
-    def keep_one(self, trace: Trace, caches: Entry, *, is_interrupted: bool = False) -> None:
+    def keep_one(self, trace: Trace[_Log], caches: _Cache, *, is_interrupted: bool = False) -> None:
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
         kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted)
         for other in () if is_interrupted else self._kept:
@@ -199,7 +237,7 @@ class SessionTable:
             ]
         self._kept.append(kept)
 
-    def keep(self, caches: Mapping[int, Entry]) -> None:
+    def keep(self, caches: Mapping[int, _Cache]) -> None:
         """The pipeline is broken: keep the sessions whose caches are usable, and forget the others.
 
         Args:
@@ -230,7 +268,7 @@ class SessionTable:
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self._kept), default=0)
 
-    def recall(self, tokens: list[int]) -> KeptCaches | None:
+    def recall(self, tokens: list[int]) -> KeptCaches[_Cache, _Log] | None:
         """The kept caches that are usable for most of `tokens`, which they may exceed; None if there are none."""
         best = max(self._kept, key=lambda kept: kept.usable_length(tokens), default=None)
         length = best.usable_length(tokens) if best else 0
@@ -306,7 +344,7 @@ class SessionTable:
                 self._evict(kept, excess)
                 excess -= length
 
-    def _evict(self, kept: KeptCaches, tokens: int) -> int:
+    def _evict(self, kept: KeptCaches[_Cache, _Log], tokens: int) -> int:
         """Drop at least the last `tokens` tokens of kept caches; all if they cannot be truncated. Returns the freed bytes."""
         size_bytes = kept.size_bytes
         length = len(kept.tokens) - max(tokens, len(kept.tokens) // _LEAST_EVICTED_PART)

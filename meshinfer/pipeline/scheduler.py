@@ -33,13 +33,11 @@ import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import Any, cast
-
-import mlx.core as mx
+from typing import cast
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.interface import Array, EngineStage
 from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.chunk_size import ChunkSize
@@ -85,8 +83,8 @@ class FirstStage:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: Stepper,
-        run_step: Callable[[int, StepControl, Any], None],
+        stepper: EngineStage,
+        run_step: Callable[[int, StepControl, Array | None], None],
         wait: Callable[[float], bool],
         clock: Callable[[], float] = lambda: time.monotonic(),  # noqa: PLW0108 - simulations replace `time`
     ) -> None:
@@ -125,7 +123,6 @@ class FirstStage:
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
-            chunk_tokens=load.prefill_chunk_tokens,
             guesses=stepper.can_guess,
             draft=self._draft if self._drafting else None,
             spare_tokens=lambda: self._pool.spare_tokens(self._claims()),
@@ -159,7 +156,7 @@ class FirstStage:
 
     def complete_kept(self) -> None:
         """The pipeline is new or repaired: find out which kept caches to complete. Call this before any other step."""
-        self._issue(StepControl(asks_for_kept=True), None)
+        self._issue(StepControl(asks_for_kept=True))
 
     # --- sessions -------------------------------------------------------------------------------
 
@@ -224,7 +221,7 @@ class FirstStage:
             return
         if not self._running and (self._unsent_ends or self._batches.has_operations):
             # No step will follow that could carry this, and the caches must not stay allocated until the next request.
-            self._issue(StepControl(), None)
+            self._issue(StepControl())
         elif self._pending.awaits_answer and not self._read_draft():
             self._wait_for_answer()
 
@@ -268,7 +265,7 @@ class FirstStage:
     def _send(self, forward: Forward) -> None:
         self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
 
-    def run_ahead(self, control: StepControl, tokens: mx.array) -> None:
+    def run_ahead(self, control: StepControl, tokens: Array) -> None:
         """Submit the decode step after `control`, whose `tokens` are being sampled, if it is likely to be issued as it is."""
         only = self._batches.only if self._drafting else None
         if not (self._resuming or (self._drafting and only and self._drafting.is_wanted(*only))):
@@ -324,13 +321,13 @@ class FirstStage:
             if (
                 self._unsent_ends
             ):  # the session may continue one of them, whose cache has to be in the prefix cache first
-                self._issue(StepControl(), None)
+                self._issue(StepControl())
             self._waiting.remove(session)
             self._admit(session)
 
     def _restart_overtaken(self) -> None:
         """Restart prompts of which an ended session has computed more: a retry may arrive before the cancel."""
-        self._issue(StepControl(), None)
+        self._issue(StepControl())
         for number, positions in self._batches.prompts().items():
             session = self._running[number]
             if (
@@ -504,25 +501,22 @@ class FirstStage:
         if (step := resuming.next_step) is None:
             resuming.is_recalled = True
             row = (number, 0, len(token_ids))
-            self._issue_alone(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), token_ids)
+            self._issue(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), [token_ids])
             return
         step = resuming.take_step(self._chunk_tokens(range(step.start, step.end)))
         row = (number, step.start, step.end - step.start)
         control = StepControl(cache=resuming.cache.number, rows=(row,), samples=step.samples, parts=step.parts)
         self._batches.reads_prompt()
-        self._issue_alone(control, token_ids[step.start : step.end])
+        self._issue(control, [token_ids[step.start : step.end]])
 
-    def _issue_alone(self, control: StepControl, token_ids: Sequence[int]) -> None:
-        """Send a step that runs for one session alone."""
-        self._issue(control, mx.array([list(token_ids)], mx.int32))
-
-    def _issue(self, control: StepControl, tokens: Any) -> None:
+    def _issue(self, control: StepControl, token_ids: Sequence[Sequence[int]] = ()) -> None:
         """Start the next step. It also carries all starts, ends and cache operations since the step before."""
         operations = self._batches.take_operations()
         started, self._unsent_starts = tuple(self._unsent_starts), []
         ended, self._unsent_ends = tuple(self._unsent_ends), []
         forgotten, self._unsent_forgotten = tuple(self._unsent_forgotten), []
         control = replace(control, operations=operations, started=started, ended=ended, forgotten=forgotten)
+        tokens = self._stepper.token_array(token_ids) if token_ids else None
         pending = self._pending.issue(control, self._now())
         self._run_step(pending.step, control, tokens)
         pending.sent_at = self._now()

@@ -1,17 +1,17 @@
-"""The main loop of a runner's one MLX thread, which serves one seat of an instance.
+"""The main loop of a runner's one engine thread, which serves one seat of an instance.
 
     origins ──records──► first stage ──steps──► stage ──steps──► … ──steps──► last stage ──records──► origins
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`engine.mlx.stepping`). The first one also schedules the sessions (`pipeline.scheduler`), and the
+Every seat runs its layers (`engine.interface.EngineStage`). The first one also schedules the sessions (`pipeline.scheduler`), and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
 of a step, all ranks add up their results (`pipeline.all_reduce`); at its end, only the first rank sends something.
 
-The steps of a pipeline can pass over MLX's ring instead of these channels (`engine.mlx.ring_hop`).
+The steps of a pipeline can pass over a transport of the engine, such as MLX's ring, instead of these channels.
 
 If a channel between seats breaks, the instance ends: every session and the agent are told, the other seats' channels
 are closed so that the whole pipeline notices, and caches are freed except those of sessions that may be opened again
@@ -31,11 +31,7 @@ from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
-from meshinfer.engine.mlx.activations import encode_activations
-from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
-from meshinfer.engine.mlx.memory import read_memory
-from meshinfer.engine.mlx.ring_hop import RingHop
-from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.engine.interface import Array, EngineChannel, EngineHop, EngineStage
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import MOST_SEQUENCES, reported
@@ -105,7 +101,7 @@ class SeatLoop:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: Stepper,
+        stepper: EngineStage,
         mailbox: Mailbox,
         progress: RunnerCounters,
         tell: Callable[[RunnerMessage], None],
@@ -130,7 +126,9 @@ class SeatLoop:
         stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
         self._first_stage = FirstStage(load, stepper, self._run_step, self._wait) if own == 0 else None
         self._last_stage = (
-            LastStage(self._send_record, stepper.vocab_size, concurrency, grammars) if own == stages[last][0] else None
+            LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
+            if own == stages[last][0]
+            else None
         )
         self._needed_channels: dict[tuple[ChannelRole, int, bool], str] = {}
         """Channels to other seats that this seat needs, by (role, seat, whether this side dials)."""
@@ -146,14 +144,13 @@ class SeatLoop:
                     case _:
                         name = f"steps to {other}" if dials else "steps in"
                 self._needed_channels[channel.role, other, dials] = name
-        if stepper.group is not None:
-            stepper.group.exchange = stepper.group.mlx_group = None  # those of an earlier epoch
+        stepper.set_exchange(None)  # that of an earlier epoch
         self._in_group_with = sorted(other for role, other, _ in self._needed_channels if role == "sums")
         """The other ranks of this seat's tensor group, or all other stages of a pipeline over MLX's ring."""
-        self._mlx_sums: MlxSums | None = None
-        """If MLX connects these."""
-        self._ring_hop: RingHop | None = None
-        """If steps pass over MLX's ring."""
+        self._engine_channel: EngineChannel | None = None
+        """If a transport of the engine connects these."""
+        self._engine_hop: EngineHop | None = None
+        """If steps pass over that transport."""
         self._seat_channels: dict[str, Channel] = {}
         """Open channels to other seats, by their name in `_needed_channels`."""
         self._origin_channels: dict[str, Channel] = {}
@@ -183,8 +180,8 @@ class SeatLoop:
                 self._work()
         except _Rebound as rebound:
             self._drop_sessions(f"the instance goes on as epoch {rebound.message.epoch}")
-            if self._mlx_sums:
-                self._mlx_sums.close("its epoch is over")
+            if self._engine_channel:
+                self._engine_channel.close("its epoch is over")
             self._stepper.keep_sessions()  # the channels' writer threads tell the origins meanwhile
             for seat in self._seat_channels.values():
                 seat.end("its epoch is over")
@@ -286,15 +283,14 @@ class SeatLoop:
         if self._in_group_with:
             others = [self._seat_channels[f"sums with {other}"] for other in self._in_group_with]
             sums = RankExchange(self._load.epoch, others, self._progress, self._check_neighbours)
-            if self._stepper.group is not None:
-                self._stepper.group.exchange = sums.exchange
+            self._stepper.set_exchange(sums.exchange)
             if (kind := self._load.placement.channel) != DIRECT:
                 rank = sum(other < self._load.seat_index for other in self._in_group_with)
-                self._mlx_sums = open_mlx_sums(kind, rank, others, sums, self._progress, self._check_neighbours)
-                if self._stepper.group is not None:
-                    self._stepper.group.mlx_group = self._mlx_sums.group
+                self._engine_channel = self._stepper.open_channel(
+                    kind, rank, others, sums, self._progress, self._check_neighbours
+                )
                 if is_ring_pipeline(self._load.placement):
-                    self._ring_hop = RingHop(self._mlx_sums, self._stepper.max_payload_bytes)
+                    self._engine_hop = self._engine_channel.pipeline_hop(self._stepper.max_payload_bytes)
         if self._first_stage is not None:
             self._first_stage.expect(self._progress.prompt_seconds / self._progress.prompt_tokens)
             if not self._is_alone:
@@ -368,9 +364,9 @@ class SeatLoop:
             self._early.append(frame)
             return
         if frame.kind == FrameKind.RING:
-            if self._ring_hop is None:
+            if self._engine_hop is None:
                 raise ProtocolError("a step over MLX's ring", expected="steps over this channel")
-            frame = self._ring_hop.receive(frame)
+            frame = self._engine_hop.receive(frame)
         if frame.step != self._step + 1:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
@@ -385,22 +381,22 @@ class SeatLoop:
 
     # --- steps ----------------------------------------------------------------------------------
 
-    def _run_step(self, step: int, control: StepControl, tokens: Any) -> None:
+    def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
         """Run a step of this seat's own scheduler."""
         self._count_sessions()  # in a tensor group, the step waits for other ranks, which may have stopped
         self._progress.begin_step(_tokens_of(control), control.context_tokens)
         if self._is_alone:
             self._compute(step, control, tokens, (), b"", ())
         else:
-            encoded, tensors = encode(control), () if tokens is None else as_tensors([tokens])
+            encoded, tensors = encode(control), () if tokens is None else self._stepper.to_tensors([tokens])
             self._send_step(self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors))
             self._compute(step, control, tokens, (), encoded, tensors)
 
     def _send_step(self, seats: Sequence[int], frame: Frame) -> None:
         for seat in seats:
             channel = self._seat_channels[f"steps to {seat}"]
-            if self._ring_hop:
-                self._ring_hop.send(channel, frame)
+            if self._engine_hop:
+                self._engine_hop.send(channel, frame)
             else:
                 channel.send(frame)
 
@@ -408,20 +404,20 @@ class SeatLoop:
         self,
         step: int,
         control: StepControl,
-        tokens: Any,
-        carried: Sequence[Any],
+        tokens: Array | None,
+        carried: Sequence[Array],
         encoded: bytes,
         token_tensor: tuple[Tensor, ...],
     ) -> None:
         """Run the layers and send the result to the next stage, or the answer to the first one."""
-        with self._mlx_sums.step() if self._mlx_sums and not self._ring_hop else nullcontext():
+        with self._engine_channel.step() if self._engine_channel and not self._engine_hop else nullcontext():
             forwarded, outputs = self._stepper.step(control, tokens, carried)
         if forwarded is not control:
             encoded = encode(forwarded)
         if not self._leads:
             pass
         elif self._last_stage is None:
-            activations = as_tensors(encode_activations(outputs, self._load.placement.activations))
+            activations = self._stepper.to_tensors(outputs, self._load.placement.activations)
             frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
             self._send_step(self._following, frame)
         elif self._first_stage is not None:
@@ -439,7 +435,7 @@ class SeatLoop:
         self._progress.end_step(decode=control.samples and not control.has_guesses)
         self._refresh()
 
-    def _finish(self, last_stage: LastStage, control: StepControl, tokens: Any, outputs: Any) -> StepAnswer:
+    def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:
         run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
         answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
         self._progress.tokens = last_stage.tokens
@@ -478,8 +474,8 @@ class SeatLoop:
             pause(REASON_FIRST_SECONDS)
         for channel in self._seat_channels.values():
             channel.end("the pipeline is broken")
-        if self._mlx_sums:
-            self._mlx_sums.close("the pipeline is broken")
+        if self._engine_channel:
+            self._engine_channel.close("the pipeline is broken")
         self._stepper.keep_sessions()  # last, because it takes some milliseconds
 
     def _drop_sessions(self, why: str) -> None:
@@ -503,9 +499,9 @@ class SeatLoop:
         progress = self._progress
         progress.recomputed_tokens = self._stepper.recomputed_tokens
         progress.kept_bytes = self._stepper.sessions.size_bytes
-        memory = read_memory()
+        memory = self._stepper.read_memory()
         progress.active_bytes, progress.peak_engine_bytes = memory.active, memory.peak
-        progress.cache_bytes = self._stepper.caches.size_bytes
+        progress.cache_bytes = self._stepper.cache_bytes
 
     def _count_sessions(self) -> None:
         progress = self._progress
@@ -515,7 +511,7 @@ class SeatLoop:
         elif self._last_stage is not None:
             progress.sessions = self._last_stage.sessions
         else:
-            progress.sessions = self._stepper.caches.rows
+            progress.sessions = self._stepper.batched_rows
 
 
 def _tokens_of(control: StepControl) -> int:

@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.mlx.draft_model import DraftModel
-from meshinfer.engine.mlx.sampling import SampleInput
+from meshinfer.engine.interface import Drafter, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.wire.records import OpenSession
 
@@ -33,7 +32,7 @@ class Drafting:
     `is_alone`: the instance has one stage, whose steps leave no time to read in. The draft model then reads between them.
     """
 
-    def __init__(self, draft: DraftModel, *, is_alone: bool) -> None:
+    def __init__(self, draft: Drafter, *, is_alone: bool) -> None:
         draft.forget()
         self._draft, self._is_alone = draft, is_alone
         self._length = DraftLength()

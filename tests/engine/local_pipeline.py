@@ -15,7 +15,8 @@ from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
-from meshinfer.pipeline.batching import Batcher, Forward
+from meshinfer.pipeline.batching import Forward
+from meshinfer.retired.batching import Batcher
 from meshinfer.wire.steps import StepControl
 
 EARLY = ([5, 6, 7], list(range(1, 24)), [90], list(range(40, 10, -1)))

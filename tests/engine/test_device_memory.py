@@ -156,12 +156,12 @@ def test_a_runner_reports_a_failed_allocation_in_a_step(tmp_path: Path, monkeypa
 RUNNER_ON_A_GPU = """
 import dataclasses, pathlib
 from meshinfer import runner
-platform = dataclasses.replace(runner.prepare_process(only_models=True), computes_float32=False)
-runner.prepare_process = lambda **_: platform
+from meshinfer.engine.mlx import engine
+platform = dataclasses.replace(engine.prepare_process(only_models=True), computes_float32=False)
+engine.prepare_process = lambda **_: platform
 import mlx.core as mx
 def record(limit):
     pathlib.Path(LIMIT_FILE).write_text(str(limit))
-    raise RuntimeError("recorded")
 mx.set_memory_limit = record
 runner.main()
 """
@@ -180,8 +180,8 @@ def test_a_gpu_queues_no_more_work_than_the_plan_has_memory_for(
             ModelId("tiny"), "digest", LAYERS, "pipeline", "libp2p", 256, 4, (Seat(NodeId("a"), 0, LAYERS),)
         )
         runner.send(LoadSeat(str(model), INSTANCE, EPOCH, placement, 0, "127.0.0.1", 16, 0, working_bytes=5 * MIB))
-        assert "recorded" in runner.wait_for(RunnerFailed).what
-        assert int((tmp_path / "limit").read_text()) == runner.wait_for(Loaded).active_bytes + 5 * MIB
+        loaded: Loaded = runner.wait_for(Loaded)
+        assert int((tmp_path / "limit").read_text()) == loaded.active_bytes + 5 * MIB
     finally:
         runner.close()
 

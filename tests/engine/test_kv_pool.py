@@ -191,13 +191,13 @@ def decoding(batches: MicroBatches, lengths: Sequence[int]) -> MicroBatches:
 
 
 def test_very_unequal_sessions_have_separate_micro_batches():
-    batches = decoding(MicroBatches(1, prompts_at_once=4, chunk_tokens=8), [10, 30_000, 10 + MOST_PADDING_TOKENS])
+    batches = decoding(MicroBatches(1, prompts_at_once=4), [10, 30_000, 10 + MOST_PADDING_TOKENS])
     assert batches.ready() == [(1, 3), (2,)]
 
 
 def test_padding_takes_only_spare_memory():
     spare = [0]
-    batches = decoding(MicroBatches(1, prompts_at_once=4, chunk_tokens=8, spare_tokens=lambda: spare[0]), [10, 110])
+    batches = decoding(MicroBatches(1, prompts_at_once=4, spare_tokens=lambda: spare[0]), [10, 110])
     assert (batches.in_use, batches.padding_tokens) == (2, 0)
     spare[0] = 100
     batches.regroup()
@@ -209,7 +209,7 @@ def test_padding_takes_only_spare_memory():
 def test_padding_stays_reduced_if_several_sessions_are_the_longest():
     """Otherwise the first stage would split and merge them forever when the pool is full."""
     spare = [100]
-    batches = MicroBatches(1, prompts_at_once=4, chunk_tokens=64, spare_tokens=lambda: spare[0])
+    batches = MicroBatches(1, prompts_at_once=4, spare_tokens=lambda: spare[0])
     for session, length in enumerate((21, 22, 22), 1):
         batches.insert(session, [1] * length)
         batches.prefill(session, 64)

@@ -15,11 +15,12 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
-from meshinfer.pipeline.batching import Batcher, Forward
+from meshinfer.pipeline.batching import Forward
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes
+from meshinfer.retired.batching import Batcher
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import LoadSeat

@@ -16,11 +16,12 @@ from timed_pipeline import LARGE_MODEL, SMALL_MODEL, TimedPipeline, longest_wait
 from tiny_models import VOCABULARY
 
 from meshinfer.engine.mlx.stepping import as_tensors
-from meshinfer.pipeline.batching import Forward, MicroBatches
+from meshinfer.pipeline.batching import Forward
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage
+from meshinfer.retired.batching import RotatingMicroBatches
 from meshinfer.wire.steps import StepControl
 
 
@@ -131,7 +132,7 @@ def rows(forward: Forward | None) -> list[int]:
 
 
 def test_sessions_are_spread_over_micro_batches_and_stay_so():
-    batches = MicroBatches(3, prompts_at_once=4, chunk_tokens=8)
+    batches = RotatingMicroBatches(3, prompts_at_once=4, chunk_tokens=8)
     for session in range(1, 10):
         batches.insert(session, [session])
     flying = [rows(batches.next_tokens()) for _ in range(3)]
@@ -146,7 +147,7 @@ def test_sessions_are_spread_over_micro_batches_and_stay_so():
 
 
 def test_prompts_take_turns():
-    batches = MicroBatches(1, prompts_at_once=2, chunk_tokens=8)
+    batches = RotatingMicroBatches(1, prompts_at_once=2, chunk_tokens=8)
     for session, length in ((1, 41), (2, 17), (3, 9)):
         batches.insert(session, [session] * length)
     order: list[int] = []

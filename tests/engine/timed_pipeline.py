@@ -97,6 +97,7 @@ class TimedPipeline:
             sessions=SessionTable(sessions, CONTEXT_TOKENS),
             can_guess=False,
             draft=None,
+            token_array=list,
         )
         self._first_stage = first_stage.FirstStage(load, stepper, self._run_step, self._wait)
         self._first_stage.expect(times.prompt_token_seconds / stages)

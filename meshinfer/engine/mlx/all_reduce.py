@@ -27,6 +27,7 @@ import psutil
 
 from meshinfer.base.threads import pause
 from meshinfer.engine.mlx.groups import open_jaccl, open_ring, was_in_group
+from meshinfer.engine.mlx.ring_hop import RingHop
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
@@ -110,6 +111,10 @@ class MlxSums:
                 self._since = None
                 if self._busy_since is not None:
                     self._progress.busy_since, self._busy_since = self._busy_since, None
+
+    def pipeline_hop(self, max_payload_bytes: int) -> RingHop:
+        """The hops to and from this rank, if the ranks are the stages of a pipeline."""
+        return RingHop(self, max_payload_bytes)
 
     def close(self, why: str) -> None:
         """Close the connections, so that MLX fails the current step or the next one."""

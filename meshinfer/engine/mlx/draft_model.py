@@ -18,9 +18,10 @@ import mlx.core as mx
 from mlx_lm.models.cache import KVCache
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.interface import SampleInput, needs_history
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
-from meshinfer.engine.mlx.sampling import SampleInput, SubmittedSamples, needs_history, sample_tokens
+from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.pipeline.prefix_cache import shared_length
 
 

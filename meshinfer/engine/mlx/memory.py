@@ -12,12 +12,12 @@ import os
 import re
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 import mlx.core as mx
 
 from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.units import MIB, format_bytes
+from meshinfer.engine.interface import MemoryReading
 from meshinfer.system.memory import resident_bytes
 
 log = logging.getLogger(__name__)
@@ -31,20 +31,6 @@ _FAILED_ALLOCATION = re.compile(
     re.IGNORECASE,
 )
 _wired_bytes = 0
-
-
-@dataclass(frozen=True, slots=True)
-class MemoryReading:
-    """Memory of this process, in bytes."""
-
-    active: int
-    """Live arrays: weights and caches."""
-    cached: int
-    """Freed buffers that MLX keeps for reuse."""
-    resident: int
-    """The whole process, as the kernel counts it."""
-    peak: int
-    """Maximum of `active` since the process started."""
 
 
 def read_memory() -> MemoryReading:

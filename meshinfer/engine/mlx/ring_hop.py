@@ -10,15 +10,18 @@ sender has announced the frame, and `MlxSums` watches both of them.
 from __future__ import annotations
 
 import struct
+from typing import TYPE_CHECKING
 
 import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.mlx.all_reduce import MlxSums
 from meshinfer.engine.mlx.buffers import from_bytes, to_bytes
 from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.pipeline.channel import Channel
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, encode_frame
+
+if TYPE_CHECKING:
+    from meshinfer.engine.mlx.all_reduce import MlxSums
 
 _SIZE = struct.Struct(">Q")
 

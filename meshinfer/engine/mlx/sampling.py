@@ -32,13 +32,12 @@ import numpy as np
 from mlx_lm.sample_utils import make_logits_processors
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.graph_sampling import random_choice, weights_of
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling_filters import Row, applies_xtc, latest, token_flags, weigh, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
-_TOP_P_GREEDY = 1e-6
-"""With a smaller top-p only the likeliest token remains."""
 _BLOCK = 256
 """A random token is chosen in two steps: first a block of 256 neighbours, then one of its tokens. This is near the
 square root of most vocabulary sizes, which needs the fewest random numbers."""
@@ -48,53 +47,20 @@ _WHOLE_HISTORY = 2**30
 Processor = Callable[[Any, mx.array], mx.array]
 
 
-@dataclass(frozen=True, slots=True)
-class SampleInput:
-    """What determines the token of one row, in addition to its logits."""
+class MlxSampler:
+    """`sample_tokens` as an `engine.interface.Sampler`."""
 
-    sampling: Sampling
-    index: int
-    """Index of this token in the answer, from 0. A resumed session continues to count."""
-    seen: Sequence[int] = ()
-    """Prompt and answer so far. Only needed for penalties (see `needs_history`)."""
-    prompt_tokens: int = 0
-    """Number of prompt tokens in `seen`."""
-    allowed: bytes | None = None
-    """One bit for each token id, lowest first: whether a grammar allows it here. None: every token is allowed."""
-    stop_token_ids: Sequence[int] = ()
-    """They are not sampled before `Sampling.min_tokens`."""
+    def __init__(self) -> None:
+        self.waits_for_device = uses_gpu_path()
 
-    @property
-    def is_greedy(self) -> bool:
-        return self.sampling.temperature == 0 or self.sampling.top_p < _TOP_P_GREEDY or self.sampling.top_k == 1
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the result is the likeliest token of the unchanged logits. Such rows are sampled in one operation."""
-        changes = self.wants_logprobs or self.allowed is not None or not _processors_of(self.sampling).are_none
-        others = self.sampling.dry_multiplier or self.may_exclude_likeliest or self.index < self.sampling.min_tokens
-        return self.is_greedy and not changes and not others
-
-    @property
-    def may_exclude_likeliest(self) -> bool:
-        """Whether the filters matter in greedy decoding too."""
-        sampling = self.sampling
-        return (sampling.typical_p < 1 or sampling.xtc_probability > 0) and sampling.top_p >= _TOP_P_GREEDY
-
-    @property
-    def wants_logprobs(self) -> bool:
-        return self.sampling.top_logprobs >= 0
-
-
-@dataclass(frozen=True, slots=True)
-class Sample:
-    """A sampled token."""
-
-    token_id: int
-    logprob: float | None = None
-    """Natural logarithm of its probability; None if not requested."""
-    top_logprobs: tuple[tuple[int, float], ...] = ()
-    """The likeliest tokens, by falling probability and then by id."""
+    def sample(
+        self,
+        logits: mx.array,
+        inputs: Sequence[SampleInput],
+        vocab_size: int,
+        meanwhile: Callable[[mx.array], None] | None = None,
+    ) -> list[Sample]:
+        return sample_tokens(logits, inputs, vocab_size, meanwhile)
 
 
 def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
@@ -106,12 +72,6 @@ def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
     for index in ids:
         if not 0 <= index < vocab_size:
             raise BadInput(f"{what} holds the token id {index}", expected=f"0 to {vocab_size - 1}")
-
-
-def needs_history(sampling: Sampling) -> bool:
-    """Whether penalties need the earlier tokens in `SampleInput.seen`."""
-    processors = _processors_of(sampling)
-    return bool(processors.on_all or processors.on_answer or sampling.dry_multiplier)
 
 
 def sample_tokens(

@@ -8,7 +8,7 @@ ids, and for each session the number of tokens in its caches.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -23,19 +23,29 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.mlx.activations import decode_activations
+from meshinfer.engine.interface import MemoryReading
+from meshinfer.engine.mlx.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry
 from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.memory import read_memory
 from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.replay_log import ReplayLog, StepOutputs
+from meshinfer.engine.mlx.sampling import MlxSampler
 from meshinfer.engine.mlx.structure import ArraySpec
+from meshinfer.engine.mlx.tensor_group import Exchange
+from meshinfer.pipeline.all_reduce import RankExchange
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS, SessionTable, Trace
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.steps import Kept, Part, StepControl
 
@@ -44,7 +54,7 @@ _STEPS_PER_CLEARING = 512
 
 
 class Stepper:
-    """A seat that runs steps, on the thread that loaded it.
+    """The `engine.interface.EngineStage` of MLX. It runs steps on the thread that loaded it.
 
     Args:
         seat: the loaded layers.
@@ -56,6 +66,7 @@ class Stepper:
     def __init__(self, seat: LoadedSeat, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
         self.stage = seat.stage
         self.vocab_size = seat.vocab_size
+        self.sampler = MlxSampler()
         self.caches = CacheTable(seat.stage, max_rows)
         self._max_rows = max_rows if seat.stage.structure.batches else 1
         self._max_tokens = max_tokens
@@ -73,7 +84,7 @@ class Stepper:
         self._is_in_step = False
         """The layers are running, or another rank was lost while they did."""
         self._can_log = self._leads and ReplayLog.can_log(self._produced)
-        self._sessions = SessionTable(max_rows, context_tokens)
+        self._sessions = SessionTable[Entry, ReplayLog](max_rows, context_tokens)
         self._unrecorded: tuple[StepControl, mx.array, Any, Any] | None = None
         """The latest step, if it is not in the traces yet: control, token ids, outputs, caches."""
         self.can_guess = all(type(cache) is KVCache for cache in seat.stage.make_cache())
@@ -97,7 +108,7 @@ class Stepper:
         self._captured = CapturedSteps(stage, has_results=self._leads)
 
     @property
-    def sessions(self) -> SessionTable:
+    def sessions(self) -> SessionTable[Entry, ReplayLog]:
         """The sessions after the latest step."""
         self.record()
         return self._sessions
@@ -125,6 +136,41 @@ class Stepper:
         carried = self.stage.carried_shapes(1, self._max_tokens)
         step = 4 * self._max_tokens + sum(4 * math.prod(spec.shape) for spec in carried)
         return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
+
+    @property
+    def cache_bytes(self) -> int:
+        return self.caches.size_bytes
+
+    @property
+    def batched_rows(self) -> int:
+        return self.caches.rows
+
+    def read_memory(self) -> MemoryReading:
+        return read_memory()
+
+    def token_array(self, rows: Sequence[Sequence[int]]) -> mx.array:
+        return mx.array([list(row) for row in rows], mx.int32)
+
+    def to_tensors(self, arrays: Sequence[mx.array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
+        return as_tensors(encode_activations(arrays, encoding))
+
+    def set_exchange(self, exchange: Exchange | None) -> None:
+        if self.group is not None:
+            self.group.exchange, self.group.mlx_group = exchange, None
+
+    def open_channel(
+        self,
+        kind: ChannelKind,
+        rank: int,
+        others: Sequence[Channel],
+        exchange: RankExchange,
+        progress: RunnerCounters,
+        check: Callable[[], None],
+    ) -> MlxSums:
+        opened = open_mlx_sums(kind, rank, others, exchange, progress, check)
+        if self.group is not None:
+            self.group.mlx_group = opened.group
+        return opened
 
     def set_stage(self, index: int, count: int) -> None:
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""
@@ -452,7 +498,7 @@ class Stepper:
             else:
                 sessions.token_bytes += size.token_bytes
 
-    def _one_session(self, control: StepControl) -> tuple[int, Trace]:
+    def _one_session(self, control: StepControl) -> tuple[int, Trace[ReplayLog]]:
         numbers = [number for number, _, _ in control.rows]
         trace = self.sessions.running(numbers[0]) if len(numbers) == 1 else None
         if trace is None:

@@ -1,0 +1,422 @@
+"""The engine interface: all that the runner and `pipeline/` know about the library that computes a model.
+
+    Engine ──load──▶ EngineStage ──step──▶ activations ──to_tensors──▶ the next stage's `accept`
+                          └───────step──▶ logits ──Sampler──▶ tokens, on the last stage
+
+The scheduler decides in terms of sessions and positions (`wire.steps`), and an engine turns that into arrays. Arrays are opaque
+outside the engine: they are passed on, but never computed with. So they may be lazy, and a GPU is waited for only where the
+engine needs a result. Between processes they are plain buffers (`wire.frames.Tensor`).
+
+An engine and its stages are used by one thread. `tests/engine/test_conformance.py` checks every engine in `ENGINES`.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from meshinfer.base.errors import BadInput
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+    from contextlib import AbstractContextManager
+    from pathlib import Path
+
+    from meshinfer.base.ids import ModelId
+    from meshinfer.models.pieces import TensorUse
+    from meshinfer.pipeline.all_reduce import RankExchange
+    from meshinfer.pipeline.channel import Channel
+    from meshinfer.pipeline.counters import RunnerCounters
+    from meshinfer.pipeline.prefix_cache import SessionTable
+    from meshinfer.planning.model_card import ModelCard
+    from meshinfer.topology.activation_encoding import ActivationEncoding
+    from meshinfer.topology.placement import ChannelKind
+    from meshinfer.wire.frames import Frame, Tensor
+    from meshinfer.wire.records import Sampling
+    from meshinfer.wire.runner_control import LoadSeat
+    from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
+    from meshinfer.wire.steps import StepControl
+
+ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine"}
+"""The class of each engine, by its name on cards and in placements. Only an engine that is used is imported."""
+
+Array = Any
+"""An array of the engine. Outside of it, only `tolist()` of token ids, and `len()` and slices of rows of logits are used."""
+
+_TOP_P_GREEDY = 1e-6
+"""With a smaller top-p only the likeliest token remains."""
+
+
+def find_engine(name: str = "mlx") -> Engine:
+    """The engine with this name. Its library is not loaded yet.
+
+    Raises:
+        BadInput: this version has no such engine.
+    """
+    if name not in ENGINES:
+        raise BadInput(f"unknown engine {name!r}", expected=" or ".join(ENGINES), do="update meshinfer on this node")
+    return pkgutil.resolve_name(ENGINES[name])()
+
+
+# --- an engine ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ComputeDevice:
+    """The device on which an engine computes."""
+
+    name: str
+    operations: str
+    """Sentence to display: which kernels run there, and why."""
+    memory_bytes: int
+    """Memory that one process can get now. 0: the device has none of its own (CPU)."""
+    timer: Callable[[], float]
+    """The clock for measuring a computation as if nothing else ran on this machine."""
+
+
+class Engine(Protocol):
+    """A library that computes models. Each method loads as much of it as it needs."""
+
+    def prepare(self) -> ComputeDevice:
+        """Load all that a seat needs and start the device, so that a spare runner can begin at once."""
+        ...
+
+    def check(self, directory: Path) -> None:
+        """Raise BadInput if the model's config shows that it cannot run here. Its weights may be missing."""
+        ...
+
+    def describe(
+        self, directory: Path, model_id: ModelId, digest: str = ""
+    ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
+        """The model's card (sizes, cut points, KV cache per token), and which stages need each (file, tensor).
+
+        Without the `digest` of the files, they are all read to compute it.
+        """
+        ...
+
+    def measure(
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+    ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
+        """Measure the speed for each kind of weights, and try to allocate `memory_bytes` unless 0, in about `seconds`."""
+        ...
+
+    def load(
+        self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
+    ) -> EngineStage:
+        """Load the layers of a seat, and its draft model if it has one.
+
+        Args:
+            load: the seat, which is one of a valid placement.
+            progress: called with loaded bytes, total bytes and bytes of the next layer.
+            files_pending: whether weight files are still arriving, so that a missing tensor is waited for.
+        """
+        ...
+
+    def rebind(self, load: LoadSeat) -> None:
+        """Adapt the stage that was loaded last to another epoch, which has the same layers."""
+        ...
+
+    def sampler(self) -> Sampler: ...
+
+    def reporting_out_of_memory(self) -> AbstractContextManager[None]:
+        """A context that turns the library's errors for failed allocations into OutOfMemory."""
+        ...
+
+
+# --- a stage --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryReading:
+    """Memory of this process, in bytes."""
+
+    active: int
+    """Live arrays: weights and KV caches."""
+    cached: int
+    """Freed buffers that the engine keeps for reuse."""
+    resident: int
+    """The whole process, as the kernel counts it."""
+    peak: int
+    """Maximum of `active` since the process started."""
+
+
+class EngineStage(Protocol):
+    """A loaded range of layers, with the KV caches of its sessions."""
+
+    vocab_size: int
+    can_guess: bool
+    """Whether speculative decoding is possible: all KV caches can drop rejected draft tokens."""
+    recomputed_tokens: int
+    """Tokens that were computed again for resumed sessions, since the start."""
+
+    @property
+    def draft(self) -> Drafter | None:
+        """The draft model, on the first stage."""
+        ...
+
+    @property
+    def sampler(self) -> Sampler: ...
+
+    @property
+    def sessions(self) -> SessionTable[Any, Any]:
+        """The running sessions and the prefix cache, after the latest step."""
+        ...
+
+    @property
+    def max_rows(self) -> int:
+        """Sessions that can run at once: 1 if the model cannot batch."""
+        ...
+
+    @property
+    def max_payload_bytes(self) -> int:
+        """Upper bound for the tensors of one incoming step."""
+        ...
+
+    @property
+    def cache_bytes(self) -> int:
+        """Size of the KV caches of running sessions."""
+        ...
+
+    @property
+    def batched_rows(self) -> int:
+        """Number of sessions in batches."""
+        ...
+
+    def read_memory(self) -> MemoryReading: ...
+
+    def set_stage(self, index: int, count: int) -> None:
+        """Set the index of this stage and the number of stages."""
+        ...
+
+    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
+        """Take the limits of an epoch, while no session runs. The prefix cache stays as far as it fits.
+
+        A step has at most `max_rows` sessions and `max_tokens` tokens. The KV pool has `context_tokens` for each row.
+        """
+        ...
+
+    def warm_up(self, tokens: int) -> None:
+        """Run one forward pass on that many dummy tokens, and discard the result."""
+        ...
+
+    def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
+        """The token ids of a step of this seat's own scheduler: rows of equal length."""
+        ...
+
+    def accept(self, control: StepControl, tensors: Sequence[Tensor]) -> tuple[Array | None, Sequence[Array]]:
+        """Check the tensors of a step from another seat, and convert them to token ids and activations.
+
+        Raises:
+            ProtocolError: they do not match the step, the vocabulary or this stage.
+        """
+        ...
+
+    def step(
+        self, control: StepControl, tokens: Array | None, carried: Sequence[Array] = ()
+    ) -> tuple[StepControl, Any]:
+        """Apply the step's changes to sessions and KV caches, and run this stage's part of it.
+
+        Returns:
+            The control part for the next stage, and the activations for it. The last stage returns logits instead if the
+            step samples: one row for each session, or for each token of a speculative step.
+
+        Raises:
+            ProtocolError: the step does not match this stage's state.
+        """
+        ...
+
+    def to_tensors(self, arrays: Sequence[Array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
+        """Token ids or activations as the tensors of a frame, without a copy where possible."""
+        ...
+
+    def keep_sessions(self) -> None:
+        """The epoch is over: move the KV caches of running sessions to the prefix cache."""
+        ...
+
+    def clear(self) -> None:
+        """Free all KV caches, including the prefix cache."""
+        ...
+
+    # Opportunities to hide latency. An engine may ignore all three.
+
+    def record(self) -> None:
+        """The results of the latest step are sent: do the bookkeeping that was deferred."""
+        ...
+
+    def build_ahead(self) -> None:
+        """The runner is idle: prepare the expected decode step."""
+        ...
+
+    def run_ahead(self, control: StepControl, tokens: Array) -> bool:
+        """Submit the decode step after `control` with the `tokens` that are being sampled. Returns whether it did."""
+        ...
+
+    # Capabilities that a placement uses only if the node's card lists them.
+
+    def set_exchange(self, exchange: Callable[[memoryview], Sequence[memoryview]] | None) -> None:
+        """Set how a tensor rank sends data to all other ranks and gets theirs, for all-reduce. None: disconnect."""
+        ...
+
+    def open_channel(
+        self,
+        kind: ChannelKind,
+        rank: int,
+        others: Sequence[Channel],
+        exchange: RankExchange,
+        progress: RunnerCounters,
+        check: Callable[[], None],
+    ) -> EngineChannel:
+        """Connect to `others` over a transport of the engine's own. All of them call this at the same time.
+
+        Args:
+            kind: the transport.
+            rank: of this seat among them.
+            others: the TLS channels to the other seats, in their order.
+            exchange: the same channels, to agree on addresses.
+            progress: learns when this seat waits for others.
+            check: called while a step is late. Raises PipelineBroken if waiting is useless.
+
+        Raises:
+            PipelineBroken: one of them cannot.
+        """
+        ...
+
+
+class EngineChannel(Protocol):
+    """A transport of the engine's own between seats, such as MLX's ring."""
+
+    def step(self) -> AbstractContextManager[None]:
+        """A context for a step with all-reduce. It raises PipelineBroken if another rank is lost or late."""
+        ...
+
+    def pipeline_hop(self, max_payload_bytes: int) -> EngineHop: ...
+
+    def close(self, why: str) -> None: ...
+
+
+class EngineHop(Protocol):
+    """Carries the steps of a pipeline over an `EngineChannel`. Both methods raise PipelineBroken."""
+
+    def send(self, channel: Channel, frame: Frame) -> None:
+        """Announce `frame` on the TLS channel to the next stage, and send it."""
+        ...
+
+    def receive(self, notice: Frame) -> Frame:
+        """The frame that the previous stage has announced."""
+        ...
+
+
+# --- sampling -------------------------------------------------------------------------------------
+
+
+def needs_history(sampling: Sampling) -> bool:
+    """Whether penalties need the earlier tokens in `SampleInput.seen`."""
+    penalties = sampling.presence_penalty, sampling.frequency_penalty, sampling.dry_multiplier
+    return sampling.repetition_penalty not in (0, 1) or any(penalties)
+
+
+@dataclass(frozen=True, slots=True)
+class SampleInput:
+    """What determines the token of one row, in addition to its logits."""
+
+    sampling: Sampling
+    index: int
+    """Index of this token in the answer, from 0. A resumed session continues to count."""
+    seen: Sequence[int] = ()
+    """Prompt and answer so far. Only needed for penalties (see `needs_history`)."""
+    prompt_tokens: int = 0
+    """Number of prompt tokens in `seen`."""
+    allowed: bytes | None = None
+    """One bit for each token id, lowest first: whether a grammar allows it here. None: every token is allowed."""
+    stop_token_ids: Sequence[int] = ()
+    """They are not sampled before `Sampling.min_tokens`."""
+
+    @property
+    def is_greedy(self) -> bool:
+        return self.sampling.temperature == 0 or self.sampling.top_p < _TOP_P_GREEDY or self.sampling.top_k == 1
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the result is the likeliest token of the unchanged logits. Such rows are sampled in one operation."""
+        sampling = self.sampling
+        changes = self.wants_logprobs or self.allowed is not None or sampling.logit_bias or needs_history(sampling)
+        others = self.may_exclude_likeliest or self.index < sampling.min_tokens
+        return self.is_greedy and not changes and not others
+
+    @property
+    def may_exclude_likeliest(self) -> bool:
+        """Whether the filters matter in greedy decoding too."""
+        sampling = self.sampling
+        return (sampling.typical_p < 1 or sampling.xtc_probability > 0) and sampling.top_p >= _TOP_P_GREEDY
+
+    @property
+    def wants_logprobs(self) -> bool:
+        return self.sampling.top_logprobs >= 0
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """A sampled token."""
+
+    token_id: int
+    logprob: float | None = None
+    """Natural logarithm of its probability; None if not requested."""
+    top_logprobs: tuple[tuple[int, float], ...] = ()
+    """The likeliest tokens, by falling probability and then by id."""
+
+
+class Sampler(Protocol):
+    """Chooses tokens. A token depends only on its logits and its `SampleInput`, so a resumed session continues alike."""
+
+    @property
+    def waits_for_device(self) -> bool:
+        """Whether each call waits for a GPU, so that it is faster to sample all draft positions in one call."""
+        ...
+
+    def sample(
+        self,
+        logits: Array,
+        inputs: Sequence[SampleInput],
+        vocab_size: int,
+        meanwhile: Callable[[Array], None] | None = None,
+    ) -> list[Sample]:
+        """Sample a token below `vocab_size` for each row. `meanwhile` may get the tokens while they are computed.
+
+        Raises:
+            MeshinferError: the logits of some row are not finite, or an input has ids outside the vocabulary.
+        """
+        ...
+
+
+class Drafter(Protocol):
+    """A draft model for speculative decoding. It has the KV cache of one session."""
+
+    def forget(self) -> None:
+        """Free the KV cache, before another session is followed."""
+        ...
+
+    def unread(self, tokens: Sequence[int]) -> int:
+        """How many of `tokens` are not in its KV cache. Other tokens in their place are dropped."""
+        ...
+
+    def can_follow(self, tokens: Sequence[int], further: int) -> bool:
+        """Whether `tokens` and `further` ones fit its context and vocabulary."""
+        ...
+
+    def read(self, tokens: Sequence[int], most: int) -> None:
+        """Prefill at most that many of the unread `tokens`."""
+        ...
+
+    def guess(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        """At most that many draft tokens after `tokens`, ending before any of `stops`.
+
+        `sampling` says how the token after the given ones is sampled. Raises as `Sampler.sample` does.
+        """
+        ...

@@ -1,0 +1,181 @@
+"""MLX behind the engine interface (`engine.interface`). Its stages are `engine.mlx.stepping.Stepper`.
+
+Modules that use MLX are imported inside functions here, because `prepare_process` has to run before MLX is imported.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import gc
+import importlib
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.interface import ComputeDevice, Engine, EngineStage, Sampler
+from meshinfer.engine.mlx.platform import Platform, prepare_process
+from meshinfer.models.context import longest_context
+from meshinfer.models.filenames import CONFIG
+from meshinfer.models.json_file import read_json
+
+if TYPE_CHECKING:
+    from meshinfer.base.ids import ModelId
+    from meshinfer.engine.mlx.draft_model import DraftModel
+    from meshinfer.engine.mlx.loader import LoadedSeat, LoadObserver
+    from meshinfer.engine.mlx.stepping import Stepper
+    from meshinfer.models.pieces import TensorUse
+    from meshinfer.planning.model_card import ModelCard
+    from meshinfer.wire.runner_control import LoadSeat
+    from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
+
+log = logging.getLogger(__name__)
+
+_FREED_BUFFERS_BYTES = 256 * 1024**2
+"""Freed buffers that MLX may keep for reuse: the temporaries of a prefill chunk, as the planner has counted them, but at most
+this much. More would exceed the memory that the seat was promised."""
+_FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2
+"""On a CPU, new buffers cost next to nothing. This is enough for decode steps."""
+
+
+class MlxEngine(Engine):
+    """Runs mlx-lm's models on Metal, CUDA or a CPU."""
+
+    def __init__(self) -> None:
+        self._stepper: Stepper | None = None
+        self._weight_bytes = 0
+        """Of the seat's own layers."""
+        self._loaded_bytes = 0
+        """Of these and the draft model."""
+
+    def prepare(self) -> ComputeDevice:
+        platform = _prepared()
+        import mlx.core as mx
+
+        with self.reporting_out_of_memory():
+            importlib.import_module("meshinfer.engine.mlx.stepping")  # 0.2 s in addition to MLX
+            mx.eval(mx.zeros((8, 8)) @ mx.zeros((8, 8)))  # MLX starts its threads
+        return ComputeDevice(platform.accelerator, platform.blas, platform.device_memory_bytes, platform.timer)
+
+    def check(self, directory: Path) -> None:
+        _prepared()
+        from meshinfer.engine.mlx.loader import check_runs
+
+        check_runs(directory)
+
+    def describe(
+        self, directory: Path, model_id: ModelId, digest: str = ""
+    ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
+        _prepared()
+        from meshinfer.engine.mlx.describe import describe_with_uses
+
+        return describe_with_uses(directory, model_id, digest)
+
+    def measure(
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+    ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
+        platform = _prepared()
+        from meshinfer.engine.mlx.memory_trial import TRIAL_SECONDS, try_memory
+        from meshinfer.engine.mlx.speed import measure_speeds
+
+        measured = measure_speeds(kinds, platform, seconds - (TRIAL_SECONDS if memory_bytes else 0.0))
+        return measured, try_memory(memory_bytes) if memory_bytes else None
+
+    def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> EngineStage:
+        platform = _prepared()
+        from meshinfer.engine.mlx.loader import load_seat
+        from meshinfer.engine.mlx.memory import bound_freed_buffers, read_memory
+        from meshinfer.engine.mlx.stepping import Stepper
+        from meshinfer.pipeline.scheduler import max_step_tokens
+
+        most = _FREED_BUFFERS_BYTES_ON_CPU if platform.computes_float32 else _FREED_BUFFERS_BYTES
+        bound_freed_buffers(min(load.prefill_bytes or load.memory_limit_bytes // 8 or most, most))
+        placement = load.placement
+        seat = placement.seats[load.seat_index]
+        loaded = load_seat(
+            Path(load.model_path),
+            seat.start,
+            seat.end,
+            rank=seat.rank,
+            ranks=seat.ranks,
+            computes_float32=platform.computes_float32,
+            keeps_weights=platform.keeps_weights,
+            progress=progress,
+            still_come=files_pending,
+        )
+        self._stepper = stepper = Stepper(
+            loaded,
+            max_rows=placement.concurrency,
+            max_tokens=max_step_tokens(load),
+            context_tokens=placement.context_tokens,
+        )
+        self._weight_bytes = read_memory().active
+        if load.draft_path:
+            stepper.draft = _load_draft(platform, load, loaded, progress)
+            if stepper.draft is None:
+                self._drop_draft(stepper)
+        self._loaded_bytes = read_memory().active
+        self._bound_queued_work(load)
+        return stepper
+
+    def rebind(self, load: LoadSeat) -> None:
+        if self._stepper is not None and self._stepper.draft is not None and not load.placement.draft:
+            self._drop_draft(self._stepper)
+        self._bound_queued_work(load)
+
+    def sampler(self) -> Sampler:
+        from meshinfer.engine.mlx.sampling import MlxSampler
+
+        return MlxSampler()
+
+    def reporting_out_of_memory(self) -> AbstractContextManager[None]:
+        _prepared()
+        from meshinfer.engine.mlx.memory import reporting_out_of_memory
+
+        return reporting_out_of_memory()
+
+    def _drop_draft(self, stepper: Stepper) -> None:
+        from meshinfer.engine.mlx.memory import wire_weights
+
+        stepper.draft = None
+        gc.collect()
+        wire_weights(self._weight_bytes)  # otherwise KV caches would be wired in its place
+
+    def _bound_queued_work(self, load: LoadSeat) -> None:
+        from meshinfer.engine.mlx.memory import bound_queued_work
+
+        if load.working_bytes and not _prepared().computes_float32:
+            bound_queued_work(self._loaded_bytes + load.working_bytes)
+
+
+def _prepared() -> Platform:
+    return prepare_process(only_models=True)
+
+
+def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress: LoadObserver) -> DraftModel | None:
+    """Load the draft model. The seat also works without it, so an error is only logged."""
+    from meshinfer.engine.mlx.draft_model import DraftModel
+    from meshinfer.engine.mlx.loader import load_seat
+
+    directory, done = Path(load.draft_path), loaded.weight_bytes
+    try:
+        seat = load_seat(
+            directory,
+            0,
+            None,
+            computes_float32=platform.computes_float32,
+            keeps_weights=platform.keeps_weights,
+            progress=lambda own, total, following: progress(done + own, done + total, following),
+        )
+    except MeshinferError as error:
+        log.warning("the draft model cannot be loaded: %s", error)
+        return None
+    longest = longest_context(read_json(directory / CONFIG)) or load.placement.context_tokens
+    draft = DraftModel(seat, longest, loaded.vocab_size)
+    if not draft.can_guess:
+        log.warning("the draft model is not used: its KV cache cannot drop rejected draft tokens")
+        return None
+    return draft

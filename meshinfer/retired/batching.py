@@ -1,0 +1,83 @@
+"""Micro-batches that choose their own next forward pass, and give its tokens as an MLX array."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import mlx.core as mx
+
+from meshinfer.pipeline.batching import Forward, MicroBatches
+
+
+class RotatingMicroBatches(MicroBatches):
+    """Prompts take turns in rotation. `chunk_tokens` is the usual number of prompt tokens per forward pass."""
+
+    def __init__(
+        self,
+        micro_batches: int,
+        *,
+        prompts_at_once: int,
+        chunk_tokens: int,
+        guesses: bool = False,
+        draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
+    ) -> None:
+        super().__init__(micro_batches, prompts_at_once=prompts_at_once, guesses=guesses, draft=draft)
+        self._chunk_tokens = chunk_tokens
+
+    def next_tokens(self, *, waited_for_prompt: bool = False) -> Forward | None:
+        """`decode` for the first micro-batch that is `ready`. None if there is none."""
+        self.regroup()
+        ready = self.ready(waited_for_prompt=waited_for_prompt)
+        return _with_array(self.decode(ready[0])) if ready else None
+
+    def next_chunk(self, limit: int = 0) -> Forward | None:
+        """`prefill` for the next prompt, in rotation. None if there is none to read.
+
+        Args:
+            limit: maximum number of its tokens; 0: `chunk_tokens`.
+        """
+        self._join_read()
+        if not self._prompts:
+            return None
+        prompt = self._prompts.pop(0)
+        self._prompts.insert(min(self._prompts_at_once - 1, len(self._prompts)), prompt)
+        return _with_array(self.prefill(prompt.session, limit or self._chunk_tokens))
+
+
+def _with_array(forward: Forward) -> Forward:
+    return replace(forward, tokens=mx.array([list(row) for row in forward.tokens], mx.int32))
+
+
+class Batcher(RotatingMicroBatches):
+    """A single micro-batch, whose tokens are waited for.
+
+    Args:
+        forward: runs a forward pass in the pipeline. It may return before the pass has finished.
+        take_tokens: waits for the tokens of the latest forward pass, one for each row.
+        max_rows: maximum number of sequences. The caller observes it.
+        prompts_at_once: as for `MicroBatches`.
+        chunk_tokens: as for `RotatingMicroBatches`.
+    """
+
+    def __init__(
+        self,
+        forward: Callable[[Forward], None],
+        take_tokens: Callable[[], Sequence[int]],
+        *,
+        max_rows: int,
+        prompts_at_once: int,
+        chunk_tokens: int,
+    ) -> None:
+        super().__init__(1, prompts_at_once=min(prompts_at_once, max_rows), chunk_tokens=chunk_tokens)
+        self._forward = forward
+        self._take_tokens = take_tokens
+
+    def advance(self) -> None:
+        """Run one turn: a token for each running sequence, then one chunk of a prompt."""
+        if (forward := self.next_tokens()) is not None:
+            self._forward(forward)
+            for (session, _, _), token in zip(forward.rows, self._take_tokens(), strict=True):
+                self.sampled(session, token)
+        if (forward := self.next_chunk()) is not None:
+            self._forward(forward)
