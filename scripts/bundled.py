@@ -102,7 +102,8 @@ def _archive(project: Path, file_name: str, declared_hash: str, download: Callab
     try:
         content = download()
     except CannotFetch as error:
-        raise CannotFetch(f"{error}\nWithout that registry, put {file_name} into {ARCHIVES}/ of a clone.") from None
+        remedy = f"Without that registry, install a wheel, or copy {ARCHIVES}/ from a clone that has been installed."
+        raise CannotFetch(f"{error}\n{remedy}") from None
     if not _has_hash(content, declared_hash):
         raise CannotFetch(
             f"{file_name} does not have the hash that pyproject.toml declares. Check the registry or proxy that sent it."
@@ -168,7 +169,7 @@ def _from_npm(name: str, file_name: str) -> bytes:
             break
         time.sleep(attempt)
     shown = re.sub(r"//[^/]*@", "//", url)  # without a password
-    raise CannotFetch(f"{shown} cannot be downloaded: {reason}. `registry` in ~/.npmrc names another npm registry.")
+    raise CannotFetch(f"{shown} cannot be downloaded: {reason}. Check `registry` in ~/.npmrc, or npm_config_registry.")
 
 
 def _npm_settings() -> dict[str, str]:

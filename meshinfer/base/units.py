@@ -64,8 +64,9 @@ def parse_memory(text: str, total_bytes: int) -> int:
             raise BadInput(f"{text.strip()} of the memory", expected="more than 0% and at most 100%")
         return int(total_bytes * float(share[1]) / 100)
     count = parse_bytes(text)
-    if 0 < count < MIB and text.strip()[-1].isdigit():
-        raise BadInput(f"{text.strip()} without a unit", expected=f"{text.strip()}GiB or {text.strip()}MiB")
+    number = text.strip()
+    if count < MIB and number[-1].isdigit() and float(number):  # 0.5 is no byte at all, which would mean no limit
+        raise BadInput(f"{number} without a unit", expected=f"{number}GiB or {number}MiB, or a share such as 50%")
     return count
 
 

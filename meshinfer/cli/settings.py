@@ -242,9 +242,9 @@ def _item_parser(field: str) -> Callable[[str], str]:
 
 
 def _gpu(text: str) -> str:
-    from meshinfer.system.nvidia import CPU, is_gpu_name
+    from meshinfer.system.nvidia import ALL, CPU, is_gpu_name
 
-    name = CPU if text.lower() in {CPU, "cpu", "-1"} else text
+    name = CPU if text.lower() in {CPU, "cpu", "-1"} else ALL if text.lower() == ALL else text
     if not is_gpu_name(name):
         raise _wrong("gpus", text, "numbers or UUIDs of GPUs such as 0,1, or all, or none")
     return name

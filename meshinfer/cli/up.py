@@ -324,7 +324,7 @@ def up(
             metavar="0,1|all|none",
             show_default="all that CUDA_VISIBLE_DEVICES allows",
             rich_help_panel=_MACHINE,
-            help="NVIDIA GPUs to use, by their numbers in nvidia-smi. none: compute on the CPU.",
+            help="NVIDIA GPUs to use, by their numbers or UUIDs in nvidia-smi -L. none: compute on the CPU.",
         ),
     ] = None,
     stay_awake: Annotated[

@@ -148,6 +148,7 @@ def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
     if not sys.platform.startswith("linux"):
         return GpuChoice()
     chooser, build = "the setting gpus", cuda_build()
+    is_asked_for = bool(wanted) and ALL not in wanted
     if not wanted:
         chooser = "CUDA_VISIBLE_DEVICES"
         wanted = [word.strip() for word in os.environ.get(chooser, ALL).split(",")]
@@ -156,7 +157,7 @@ def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
     try:
         gpus = list_gpus()
     except NoDriver as error:
-        if is_off or not (build or _has_card()):
+        if is_off or not (build or is_asked_for or _has_card()):
             return GpuChoice()
         do = f"install NVIDIA's driver {least_driver} or newer, with nvidia-smi, and restart the machine"
         return GpuChoice(unused=(UnusedGpu(f"no NVIDIA GPU can be used: {error}", do),))

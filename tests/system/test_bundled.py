@@ -166,6 +166,8 @@ def test_an_archive_with_another_hash_is_refused(project: Path, registry: Regist
 def test_a_missing_archive_is_named_without_the_password(project: Path, registry: Registry) -> None:
     (project / ".npmrc").write_text(f"registry=http://user:s3cret@{registry.host}/\n")
     del registry.files[TARBALL]
-    with pytest.raises(CannotFetch, match=f"(?s)HTTP 404.*put {TARBALL} into build/archives") as caught:
+    with pytest.raises(
+        CannotFetch, match=f"(?s){TARBALL} cannot be downloaded: HTTP 404.*copy build/archives"
+    ) as caught:
         unpack_all(project, project)
     assert "s3cret" not in str(caught.value)

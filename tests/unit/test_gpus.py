@@ -109,6 +109,14 @@ def test_a_card_without_a_driver_is_found_on_the_bus(install: Install, tmp_path:
     assert choose_gpus(["none"]).unused == ()
 
 
+def test_gpus_that_are_asked_for_and_absent_are_named(
+    install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert choose_gpus().unused == choose_gpus(["all"]).unused == ()
+    assert "no NVIDIA GPU can be used" in choose_gpus(["0", "1"]).unused[0].text
+
+
 def test_a_failed_gpu_and_unknown_figures_do_not_hide_others(install: Install) -> None:
     failed = "Unable to determine the device handle for GPU0: 0000:01:00.0: Unknown Error"
     install([failed, f"1, {gpu_uuid(1)}, [N/A], [N/A], 580.95.05, 12.1, NVIDIA GB10"], exit_code=255)

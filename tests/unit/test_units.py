@@ -179,3 +179,9 @@ def test_other_durations_are_refused(text: str):
 )
 def test_negative_time_limits_mean_never(text: str, seconds: str):
     assert parse_time_limit(text) == float(seconds)
+
+
+def test_a_fraction_of_a_byte_is_not_taken_for_no_limit():
+    assert parse_memory("0", 100) == 0
+    with pytest.raises(BadInput, match="such as 50%"):
+        parse_memory("0.5", 100)
