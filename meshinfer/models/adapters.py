@@ -37,7 +37,7 @@ _OTHER_BASE = ("pissa", "olora", "corda", "loftq")
 
 @dataclass(frozen=True, slots=True)
 class AdapterSettings:
-    """What the engine needs to know besides the tensors."""
+    """The settings that the engine needs to apply the tensors."""
 
     format: str
     """`mlx` or `peft`."""
@@ -61,7 +61,7 @@ class LoraAdapter:
     file: Path
     settings: AdapterSettings
     base: str
-    """The name or path of the model that it was trained on; empty if its config does not tell."""
+    """The name or path of the model that it was trained on; empty if its config names none."""
 
 
 def has_adapter(names: Collection[str]) -> bool:
@@ -76,7 +76,7 @@ def is_adapter_alone(names: Collection[str]) -> bool:
 
 
 def read_adapter(directory: Path, where: str) -> LoraAdapter:
-    """The adapter in `directory`. `where` names that in errors.
+    """The adapter in `directory`. `where` names the directory in errors.
 
     Raises:
         BadInput: it is incomplete, or of a kind that cannot be applied.

@@ -15,7 +15,7 @@ _SCALED = ("yarn", "deepseek_yarn", "telechat3-yarn", "linear", "dynamic", "llam
 
 
 def longest_context(config: Mapping[str, Any]) -> int:
-    """The number of tokens that the model can attend to; 0 if its config does not say.
+    """The number of tokens that the model can attend to; 0 if its config does not specify it.
 
     With scaled rotary embeddings this is at least factor × original context: many configs with YaRN keep the original
     in `max_position_embeddings`.
@@ -27,7 +27,7 @@ def longest_context(config: Mapping[str, Any]) -> int:
 
 
 def _scaled(scaling: Any, text: Mapping[str, Any], length: int) -> int:
-    """The context that rotary scaling gives; 0 if there is none, or if it does not tell the original context."""
+    """The context that rotary scaling gives; 0 if there is none, or if the original context is unknown."""
     if not isinstance(scaling, Mapping):
         return 0
     settings = cast("Mapping[str, Any]", scaling)

@@ -24,7 +24,7 @@ def directory_name(model_id: ModelId) -> str:
 
 
 def paths_like(directory: Path, pattern: str) -> list[Path]:
-    """The paths below `directory` that match `pattern`, sorted; none if its disk does not answer."""
+    """The paths below `directory` that match `pattern`, sorted; none if its disk does not respond."""
     try:
         return sorted(directory.glob(pattern))
     except OSError:

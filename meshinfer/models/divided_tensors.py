@@ -1,6 +1,6 @@
 """Reads and writes tensors of which a rank of a tensor group needs a part of every row, or of every expert.
 
-Parts of rows are often smaller than a block of the disk. So the pieces of a model (`models.pieces`) have another order than its
+Parts of rows are often smaller than a block of the disk. So the pieces of a model (`models.pieces`) are ordered differently from its
 files. With two parts a and b, and three rows:
 
     in the file      a0 b0  a1 b1  a2 b2
@@ -128,7 +128,7 @@ def _gather(descriptor: int, tensor: DividedTensor, offset: int, buffer: memoryv
 
 
 def _with_parts(rows: bytes, parts: memoryview, width: int, tensor: DividedTensor) -> memoryview:
-    """`rows`, which begin with a part, with these parts instead."""
+    """A copy of `rows` in which the part at the start of each row is replaced."""
     new, step = bytes(parts), tensor.row_bytes
     rows = rows.ljust(step * (len(new) // width - 1) + width, b"\0")
     starts = range(0, len(new), width)

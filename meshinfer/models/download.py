@@ -23,15 +23,15 @@ from meshinfer.base.units import GIB
 SILENCE_SECONDS = 30.0
 """If a server sends nothing for this long, the request is repeated."""
 TRIES = 5
-"""Requests in a row that bring no data before the download fails. The pauses between them take 15 s, or as long as the
+"""Consecutive requests without data before the download fails. The pauses between them take 15 s, or as long as the
 server asks for."""
 MAX_PAUSE_SECONDS = 310.0
 """The longest pause that a server may ask for. The windows of the hub's rate limit have 300 s."""
 MAX_RANGE_BYTES = 16 * GIB
-"""Larger files are requested in ranges of this size. The hub answers 400 to a request for a whole file of 400 GB, and its
+"""Larger files are requested in ranges of this size. The hub returns 400 for a request for a whole file of 400 GB, and its
 limit has been as low as 50 GB."""
 BUSY = (408, 425, 429, 500, 502, 503, 504)
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 _RATE_LIMIT = re.compile(r";\s*r\s*=\s*0\s*;\s*t\s*=\s*(\d+)")
 """`"resolvers";r=0;t=55`: no requests remain for 55 s."""
 _FILE_SIZE = re.compile(r"bytes (?:\d+-\d+|\*)/(\d+)")
@@ -48,7 +48,7 @@ def open_client(headers: Mapping[str, str] | None = None, silence_seconds: float
         return httpx.Client(headers=headers, follow_redirects=True, timeout=silence_seconds, verify=trust_store())
     except (ValueError, ImportError, OSError, httpx.InvalidURL) as error:
         if isinstance(error, UnicodeError):
-            raise BadInput("the token has characters that no token has", do="set HF_TOKEN again") from error
+            raise BadInput("HF_TOKEN contains invalid characters", do="set HF_TOKEN again") from error
         raise BadInput(
             f"the proxy or the certificates that the environment names cannot be used ({one_line(error)})",
             do="correct HTTPS_PROXY, HTTP_PROXY, ALL_PROXY, NO_PROXY or SSL_CERT_FILE",
@@ -73,7 +73,7 @@ def download(
     called with the reason for a pause, and with "" after it.
 
     Raises:
-        PeerLost: the server repeatedly does not answer or is busy, sends a web page, or has an untrusted certificate.
+        PeerLost: the server repeatedly does not respond or is busy, sends a web page, or has an untrusted certificate.
         CorruptModel: the server sends more than `size_bytes`.
         httpx.HTTPStatusError: the server refuses the request.
         httpx.HTTPError, httpx.InvalidURL: the request cannot be sent, or its redirects never end.
@@ -126,7 +126,7 @@ def download(
 
 
 def asked_pause(headers: Mapping[str, str], otherwise: float) -> float:
-    """The seconds that a busy server asks to wait: in `Retry-After`, or as the hub in `RateLimit`."""
+    """The delay in seconds that a busy server requests, in `Retry-After` or in the hub's `RateLimit` header."""
     text = headers.get("Retry-After", "").strip()
     if text.isdecimal():
         return float(text)
@@ -182,7 +182,7 @@ def _refuse_page(response: httpx.Response, name: str) -> None:
 
 
 def web_page(host: str, name: str) -> PeerLost:
-    """The error for a web page in place of what was asked for: a login page, or a refusal of a proxy."""
+    """The error for a web page that arrives instead of the requested file: a login page, or a refusal of a proxy."""
     return PeerLost(
         f"a web page came from {host} instead of {name}, perhaps the login page of this network or of a proxy",
         do=f"open https://{host} in a browser to see it, then pull again",
@@ -208,4 +208,4 @@ def pause(seconds: float, look: Callable[[], None]) -> None:
     deadline = time.monotonic() + seconds
     while (left := deadline - time.monotonic()) > 0:
         look()
-        time.sleep(min(left, _LOOK_SECONDS))
+        time.sleep(min(left, _POLL_SECONDS))

@@ -12,7 +12,7 @@ from meshinfer.system.files import write_atomically
 _FILE = ".download-rate"
 """In the directory of the model store: bytes per second, as text."""
 _LEAST_BYTES = 16 * MIB
-"""A shorter download measures how connections begin."""
+"""A smaller download mostly measures connection setup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class MeasuredDownload:
 
 
 def remember_rate(store: Path, transfer: MeasuredDownload) -> None:
-    """Record a download, if it was long enough to tell the rate."""
+    """Record a download, if it was large enough to measure the rate."""
     if transfer.byte_count >= _LEAST_BYTES and transfer.seconds > 0:
         with suppress(OSError):
             write_atomically(store / _FILE, f"{transfer.byte_count / transfer.seconds:.0f}".encode())

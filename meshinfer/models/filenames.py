@@ -23,7 +23,7 @@ TENSOR_USES = "tensor-uses"
 PIECES = "pieces"
 """The index of the model's pieces (`models.pieces`)."""
 FORMATS_USED = "formats-used"
-"""Empty; its time is that of the latest answer that had to match a format (`pipeline.grammars`)."""
+"""Empty; its modification time is that of the latest request for structured output (`pipeline.grammars`)."""
 STORED_RANGES = "stored-ranges"
 """In the directory of a part: the byte ranges of each file that are there (`models.parts`)."""
 

@@ -46,7 +46,7 @@ class GgufHeader:
     """Offset of each tensor's first byte in the file."""
 
     def tensor_bytes(self) -> int:
-        """Size of all tensors together. Those of an unknown type count as nothing."""
+        """Size of all tensors together. Tensors of an unknown type count as 0 bytes."""
         kinds = {name: TENSOR_TYPES.get(number, ("", 1, 0)) for name, number in self.tensor_types.items()}
         return sum(prod(shape) // kinds[name][1] * kinds[name][2] for name, shape in self.shapes.items())
 
@@ -54,7 +54,7 @@ class GgufHeader:
 def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
     """Read the header of a GGUF file and check that all tensors are inside the file.
 
-    `size_bytes` is that of the whole file, if `source` is only its beginning.
+    `size_bytes` is the size of the whole file, if `source` is only a prefix of it.
 
     Raises:
         CorruptModel: not a GGUF file, or a truncated one.

@@ -20,7 +20,7 @@ _OTHER_PAGES = ("collections", "datasets", "papers", "spaces")
 _ADDRESS = re.compile(r"(?:https?://|(?:ssh://)?git@)(?P<host>[^/:]+)(?::\d+)?[/:](?P<rest>.+)", re.IGNORECASE)
 
 TAKEN_TYPES = ("Q4_K_M", "MXFP4")
-"""The types that are taken of a GGUF repository before all others (`sources.hub_gguf`). Few have both."""
+"""The preferred quantisation types in a GGUF repository (`sources.hub_gguf`). Few have both."""
 
 
 def repository_of(text: str) -> str:
@@ -66,7 +66,7 @@ def repository_of(text: str) -> str:
 
 
 def _require_taken(repository: str, pattern: str, named: str, file: str) -> None:
-    """Refuse a name that ends in another type than the one that would be taken."""
+    """Refuse a name that ends in a quantisation type that a pull would not select."""
     if gguf_type(named) not in {"", *TAKEN_TYPES}:
         folder = f"./{repository.partition('/')[2]}"
         raise BadInput(

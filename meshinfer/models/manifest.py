@@ -29,7 +29,7 @@ _SHA256 = re.compile(r"[0-9a-f]{64}")
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """What a later pull needs to tell whether the source has changed."""
+    """The data by which a later pull detects that the source has changed."""
 
     origin: str = ""
     """An absolute path, or a repository of the hub."""
@@ -55,7 +55,7 @@ class Manifest:
 
     @property
     def origin(self) -> str:
-        """The path or the hub repository to look at for a newer version; empty if none is known."""
+        """The path or the hub repository to check for a newer version; empty if none is known."""
         kind, _, place = self.source.partition(" ")
         of_earlier_release = {"directory": place, "gguf": place.rpartition(" of ")[0], "hub": place.rpartition("@")[0]}
         return self.provenance.origin or of_earlier_release.get(kind, self.info.repository.rpartition("@")[0])

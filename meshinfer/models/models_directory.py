@@ -1,7 +1,7 @@
-"""Tells whether the models' directory is there. It may be on an external or a network disk.
+"""Detects whether the models' directory is available. It may be on an external or a network disk.
 
 A disk that is not connected often leaves an empty directory, its mount point. Files written there would fill the
-system's disk, and be hidden when the disk returns. So the home notes the directory once it has been in use
+system's disk, and be hidden when the disk returns. So the home records the directory once it has been in use
 (`HOME/models-directory`), and from then on a directory without a store means that its disk is missing.
 """
 
@@ -16,7 +16,7 @@ from meshinfer.base.errors import Refused
 from meshinfer.models.filenames import MANIFEST
 from meshinfer.system.files import write_atomically
 
-# ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not answer
+# ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not respond
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class ModelsDirectory:
         self._was_missing = False
 
     def is_missing(self) -> bool:
-        """Whether the directory's disk is not connected, or does not answer."""
+        """Whether the directory's disk is disconnected or does not respond."""
         if self._home is None or (self._root.parent == self._home and not os.path.islink(self._root)):
             return False
         try:
@@ -50,7 +50,7 @@ class ModelsDirectory:
         return not is_used and self._is_noted() and not os.path.ismount(self._root)
 
     def report_change(self) -> None:
-        """Log it if the disk has gone or returned since the last call."""
+        """Log if the disk was disconnected or reconnected since the last call."""
         is_missing = self.is_missing()
         if is_missing and not self._was_missing:
             log.warning("%s; its models are unavailable until the disk is connected", self._what())
@@ -73,7 +73,7 @@ class ModelsDirectory:
         """Create the directory for its first use. Raises as `require`."""
         self.require()
         (self._root / ".locks").mkdir(parents=True, exist_ok=True)
-        self.is_missing()  # notes it
+        self.is_missing()  # records it in the home
 
     def _what(self) -> str:
         return f"the models' directory {self._root} is missing"

@@ -25,7 +25,7 @@ _SAME_MODEL = re.compile(
 
 
 def models_named(name: str, model_ids: Iterable[ModelId]) -> list[ModelId]:
-    """Those of `model_ids` that `name` can mean."""
+    """The ids in `model_ids` that `name` can refer to."""
     model_ids = list(model_ids)
     if (own := ollama_id(name)) and own in model_ids:
         return [own]

@@ -46,7 +46,7 @@ class OllamaModel:
 
     @property
     def problem(self) -> str:
-        """Why it cannot run here, as far as the manifest tells; empty if there is no such reason."""
+        """Why it cannot run here, according to the manifest; empty if no reason is known."""
         if len(self.blobs("model")) != 1:
             return "it is not stored as one GGUF file"
         if self.blobs("adapter"):

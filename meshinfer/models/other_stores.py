@@ -55,7 +55,7 @@ def found_models() -> tuple[FoundModel, ...]:
 
 
 def not_stored(store: ModelStore) -> tuple[FoundModel, ...]:
-    """Those of `found_models` that are not in `store`, under any id. Blocks."""
+    """The entries of `found_models` that are not in `store`, under any id. Blocks."""
     manifests = store.manifests()
     known = {each.info.card.model_id for each in manifests} | {each.origin for each in manifests}
     return tuple(model for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))

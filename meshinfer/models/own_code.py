@@ -2,10 +2,10 @@
 
 Some repositories bring a file for mlx-lm (`model_file` in config.json), or a tokenizer for transformers (`auto_map` in
 tokenizer_config.json, needed only if there is no tokenizer.json). Such code can do whatever this user can. So it runs only
-if the operator of this node said so, and only in engine processes.
+if the operator of this node has trusted it, and only in engine processes.
 
 The decision is a file in the model's directory. It lists the SHA-256 of each code file, so changed code needs a new one.
-Its name is that of no model file, so it comes neither from a repository nor from another node.
+Its name is not a valid name of a model file, so it comes neither from a repository nor from another node.
 """
 
 from __future__ import annotations

@@ -227,7 +227,7 @@ class ModelPart:
         half.rename(target)
 
     def list_ranges(self) -> None:
-        """Tell the engine what it may read. The list need not survive a crash: it is renewed before anything is loaded."""
+        """Write the list of ranges that the engine may read. The list need not survive a crash: it is renewed before anything is loaded."""
         with self._listing:
             held = self._pieces.verified
             if held != self._listed:

@@ -1,6 +1,6 @@
 """Pulls a model from any source except peers: an alias, a hub repository, a path, or another program's store.
 
-A pull of a stored model looks at its source again:
+A pull of a stored model checks its source for changes:
 
 | source | stored files | result |
 |---|---|---|
@@ -179,7 +179,7 @@ class _Pull:
             info = self.store.publish(staging, promised, self.describe, watch)
         except (BadInput, CorruptModel):
             if staging.provenance.origin.startswith("/") or self.bases:
-                staging.discard()  # cheap to take again, and otherwise it would use disk space unnoticed
+                staging.discard()  # cheap to copy again, and otherwise it would use disk space unnoticed
             raise
         finally:
             if not any((*sizes_below(staging.files), *sizes_below(staging.scratch))):

@@ -21,12 +21,12 @@ from meshinfer.wire.codec import decode, encode
 
 NOTE_SECONDS = 1.0
 FRESH_SECONDS = 10.0
-"""A pull that hashes or waits for the hub also renews its note."""
+"""A pull also rewrites its progress file while it hashes or waits for the hub."""
 _FILE = "progress"
 
 
 def noted(model_id: ModelId, root: Path, progress: Callable[[Progress], None]) -> Callable[[Progress], None]:
-    """`progress`, which also notes what it is told in `root`, the directory of the unfinished model."""
+    """Wrap `progress` so that it also writes the progress to `root`, the directory of the unfinished model."""
     meter, next_at = TransferMeter(), 0.0
 
     def note(moment: Progress) -> None:

@@ -52,7 +52,7 @@ from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, Mo
 PULL_WAIT_SECONDS = 3600.0
 """How long a pull waits for another pull of the same model. Afterwards the model usually exists."""
 REMOVE_WAIT_SECONDS = 10.0
-_LOCK_LOOK_SECONDS = 0.5
+_LOCK_POLL_SECONDS = 0.5
 _LONG_AGO = 946_684_800
 """The year 2000. FAT has no times before 1980."""
 _NO_LOCKS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL)
@@ -72,14 +72,14 @@ class PartialModel:
     model_id: ModelId
     root: Path
     trusts_code: bool = False
-    """Whether the operator of this node said, for this pull, that code that comes with the model may run here."""
+    """Whether the operator has allowed, for this pull, the model's own code to run on this node."""
     provenance: Provenance = field(default_factory=Provenance)
     replaces: bool = False
     """Whether the model takes the place of a stored version."""
     reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
     """The intact files of that version by name, with their SHA-256."""
     notes: list[str] = field(default_factory=list[str], compare=False)
-    """What the user should know about the model, in sentences. Sources add them."""
+    """Messages about the model for the user. Sources add them."""
 
     @property
     def files(self) -> Path:
@@ -132,7 +132,7 @@ class PartialModel:
         return True
 
     def record_trust(self) -> None:
-        """Let the engine run the code that has arrived, if this pull trusts it."""
+        """Record that the downloaded code is trusted, if the operator allowed it for this pull."""
         if self.trusts_code:
             own_code.trust_code(self.files)
 
@@ -422,7 +422,7 @@ class ModelStore:
         return max(_wall_clock_ms(), self._latest_heard_ms() + 1, held.pulled_at_ms + 1 if held else 0)
 
     def hear_of_pull(self, pulled_at_ms: int) -> None:
-        """Note the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
+        """Record the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
         if pulled_at_ms > _wall_clock_ms() and pulled_at_ms > self._latest_heard_ms():
             with suppress(OSError, Refused):
                 self.directory.create()
@@ -557,7 +557,7 @@ class ModelStore:
         deadline = time.monotonic() + wait_seconds
         while True:
             try:
-                lock.acquire(timeout=max(0.0, min(_LOCK_LOOK_SECONDS, deadline - time.monotonic())))
+                lock.acquire(timeout=max(0.0, min(_LOCK_POLL_SECONDS, deadline - time.monotonic())))
                 break
             except Timeout:
                 watch(f"waiting for another pull of {model_id}")

@@ -40,7 +40,7 @@ class TextCache:
         Raises:
             ProtocolError: `info` is invalid.
             CorruptModel: a file had the wrong digest twice.
-            PeerLost: the peer does not answer.
+            PeerLost: the peer does not reply.
         """
         model_id = info.card.model_id
         check_info(info, model_id)

@@ -1,4 +1,4 @@
-"""Measures the rate of a job that moves bytes."""
+"""Measures the rate of a transfer."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ class TransferMeter:
 
     @property
     def bytes_per_second(self) -> float:
-        """0 if it is not known yet."""
+        """0 if the rate is not known yet."""
         if len(self._points) < 2:
             return 0.0
         (start, before), (end, after) = self._points[0], self._points[-1]
         return (after - before) / (end - start) if end > start else 0.0
 
     def report(self, model_id: ModelId) -> TransferReport:
-        """What other nodes are told."""
+        """The progress as it is announced to other nodes."""
         now = self.progress
         return TransferReport(model_id, now.what[:128], now.done_bytes, now.total_bytes, round(self.bytes_per_second))

@@ -138,7 +138,7 @@ def _rank(key: tuple[str, int], names: Sequence[str]) -> tuple[bool, bool, bool,
 
 
 def _is_rival(names: Sequence[str], chosen: Sequence[str]) -> bool:
-    """Whether the names do not tell which of two sets is meant."""
+    """Whether the names leave open which of two sets is meant."""
     return _rank(_set_of(names[0]), names)[:2] == _rank(_set_of(chosen[0]), chosen)[:2]
 
 

@@ -60,7 +60,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[HubServer]
         (directory / name).write_text("x")
     files = {path.name: path.read_bytes() for path in directory.iterdir()} | {"original/params.json": b"{}"}
     forget_hub_settings(monkeypatch, tmp_path)
-    monkeypatch.setattr(downloads, "_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(downloads, "_POLL_SECONDS", 0.01)
     monkeypatch.setattr(engine_jobs, "check_runs", lambda directory, watch: None)  # takes seconds
     with hub_server({REPOSITORY: files}) as started:
         use_hub(monkeypatch, started.url)

@@ -32,10 +32,10 @@ class Source(Protocol):
 
 @runtime_checkable
 class ChangingSource(Source, Protocol):
-    """A source whose model can be another one at the next pull."""
+    """A source whose model can change between two pulls."""
 
     def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
-        """A value that is the same as long as the model is. It is quick, and raises what `fill` would.
+        """A fingerprint that changes when the model does. Fast; raises the same errors as `fill`.
 
         `held` is the version that is stored.
         """
@@ -44,7 +44,7 @@ class ChangingSource(Source, Protocol):
 
 @runtime_checkable
 class SharingSource(Source, Protocol):
-    """A source in the internet, whose files other programs on this machine use too."""
+    """A source on the internet, whose files other programs on this machine use too."""
 
     transfer: MeasuredDownload
     """The download of the weights."""

@@ -148,7 +148,7 @@ def _model_at(path: Path, *, by_name: bool) -> Path:
 
 
 def _ollama_model_of(blob: Path) -> OllamaModel | None:
-    """Of the models that Ollama makes of this file, the one that adds the least."""
+    """The Ollama model that uses this file with the fewest additions."""
     if blob.suffix or not blob_digest(blob):
         return None
     file = blob.resolve()

@@ -143,7 +143,7 @@ def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, 
 
 
 def take_files(paths: list[Path], staging: PartialModel, watch: ProgressObserver) -> None:
-    """Take into `staging.files` those files that are not there yet, byte for byte.
+    """Copy the missing files into `staging.files`, byte for byte.
 
     Raises:
         NoRoom: the disk has too little space for a copy.
@@ -163,7 +163,7 @@ def take_adapter(adapter: LoraAdapter, base: BaseModel | None, staging: PartialM
         settings = directory / "tokenizer_config.json"
         if settings in texts and read_json(settings).get("chat_template"):
             shutil.rmtree(staging.files / TEMPLATES, ignore_errors=True)
-            (staging.files / "chat_template.jinja").unlink(missing_ok=True)  # it would win
+            (staging.files / "chat_template.jinja").unlink(missing_ok=True)  # it would take precedence
         elif settings in texts and not (directory / "chat_template.jinja").exists():
             texts.remove(settings)  # the base model's may have the only template
         for path in texts:
@@ -177,7 +177,7 @@ def take_adapter(adapter: LoraAdapter, base: BaseModel | None, staging: PartialM
 
 
 def note_unused(names: Collection[str], staging: PartialModel) -> None:
-    """Tell which of a source's files may be meant to change the model, and do not."""
+    """Report the unused files of a source that may have been meant to change the model."""
     unused = [
         name
         for name in sorted(names)

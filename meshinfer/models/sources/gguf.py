@@ -23,7 +23,7 @@ from meshinfer.models.store import PartialModel
 
 _MAGIC = b"GGUF"
 _OTHER_FILES_BYTES = 64 * 1024**2
-"""More than the tokenizer and the config take."""
+"""An upper bound for the size of the tokenizer and the config."""
 
 
 @dataclass(frozen=True, slots=True)

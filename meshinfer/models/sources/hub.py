@@ -202,7 +202,7 @@ class HubSource:
     def _from_cache(self, directory: Path, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         names = file_names(directory)
         base = self.find_base(read_adapter(directory, self.repository).base, None) if is_adapter_alone(names) else None
-        # The cache does not say which hub it is from.
+        # The cache does not record which hub it is from.
         take_directory(directory, base, f"hub {self.repository}@{directory.name}", staging, watch)
         return {name: digest for name in names if is_weights(name) and (digest := blob_digest(directory / name))}
 
@@ -235,7 +235,7 @@ def prepare(
     *,
     runs_engine: bool = True,
 ) -> list[HubFile]:
-    """Fetch what tells whether the model can run here, and check that. Returns all files that belong to the model.
+    """Fetch the small files, and check with them that the model can run here. Returns all files that belong to the model.
 
     Without `runs_engine`, the engine does not try to build the model (`engine_jobs.check_runs`), which takes seconds.
 

@@ -1,4 +1,4 @@
-"""Says in one sentence what an answer of the hub means, and what to do about it."""
+"""Converts the hub's error responses to errors with a cause and a remedy."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def hub_errors(repository: str) -> Generator[None]:
 
 @contextmanager
 def hub_answers(repository: str) -> Generator[None]:
-    """As `hub_errors`, for calls of the hub's library, which passes on what its parsers raise for a strange answer."""
+    """As `hub_errors`, for calls of the hub's library, which passes on its parsers' errors for a malformed response."""
     try:
         with hub_errors(repository):
             yield
     except (MeshinferError, KeyboardInterrupt):
         raise
     except UnicodeEncodeError as error:
-        raise BadInput("the hub's token has characters that no token has", do=_other_token()) from error
+        raise BadInput("the hub's token contains invalid characters", do=_other_token()) from error
     except ValueError as error:  # not JSON
         raise web_page(_host(), "the hub's list of files") from error
     except Exception as error:
@@ -68,7 +68,7 @@ def hub_answers(repository: str) -> Generator[None]:
 
 
 def refused(status: int, headers: Mapping[str, str], repository: str, text: str = "") -> MeshinferError:
-    """The error for an answer with an error status. `text` is its content, if that is a sentence."""
+    """The error for a response with an error status. `text` is its body, if that is a sentence."""
     code, said = headers.get("X-Error-Code", ""), _said(headers)
     has_token = bool(get_token())
     if status == 403 and not (code or said):  # the hub gives its reasons in headers
@@ -130,7 +130,7 @@ def _unreachable(error: Exception, repository: str) -> MeshinferError:
 
 
 def _short_text(response: Any) -> str:
-    """The content of an answer of httpx or httpx2, if it is a sentence and no web page."""
+    """The body of an httpx or httpx2 response, if it is a sentence and not a web page."""
     try:
         text = " ".join(response.text.split()).rstrip(".")
     except RuntimeError:  # it was not read

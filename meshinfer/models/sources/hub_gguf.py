@@ -1,6 +1,6 @@
-"""Models of the hub in GGUF format: which file of a repository is taken, its description from the header, and its download.
+"""Models of the hub in GGUF format: which file of a repository is selected, its description from the header, and its download.
 
-A repository usually has the same model in many quantisations. That with the best 4 bits is taken, or the next one.
+A repository usually has the same model in many quantisations. The best 4-bit one is selected, or the closest to it.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _KINDS = (
     *TAKEN_TYPES, "Q4_K_S", "IQ4_XS", "IQ4_NL", "Q4_0", "Q4_1", "Q5_K_M", "Q5_K_S", "Q5_0", "Q5_1", "Q6_K", "Q8_0", "BF16", "F16",
     "F32", "Q3_K_L", "Q3_K_M", "Q3_K_S", "Q2_K",
 )  # fmt: skip
-"""Types that can be taken, in the order of preference. With 4 bits a model is close to the original; with 3 it is not."""
+"""Supported quantisation types, in order of preference. With 4 bits a model is close to the original; with 3 it is not."""
 _MAX_HEADER_BYTES = 256 * 1024**2
 
 
 def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
-    """The files of the model that is taken of a GGUF repository. Empty if it is a repository of another kind.
+    """The files of the selected model in a GGUF repository. Empty if it is a repository of another kind.
 
     Raises:
         BadInput: it has only files that cannot be converted.

@@ -76,7 +76,7 @@ def headers_of(
         files = repository.measure(revision, files, watch)
         weights = sorted((file for file in files if is_weights(file.name)), key=lambda file: file.name)
         repository.fetch_headers(revision, weights, staging.files, watch, missing_of_safetensors)
-        # Mirrors may not tell the digests. Then this one differs from that of the pulled model.
+        # Mirrors may not list the digests. Then this one differs from that of the pulled model.
         digest = joint_digest(staging.files, ((file.name, file.sha256 or revision) for file in weights))
         try:
             card = engine_jobs.describe(staging.files, model_id, watch, digest=digest)

@@ -54,7 +54,7 @@ _ANSWER_SECONDS = min(max(30.0, float(constants.HF_HUB_ETAG_TIMEOUT)), _MAX_TIME
 _SILENCE_SECONDS = min(max(SILENCE_SECONDS, float(constants.HF_HUB_DOWNLOAD_TIMEOUT)), _MAX_TIMEOUT_SECONDS)
 _DOWNLOADS_AT_ONCE = 4
 """One connection to the hub's CDN rarely uses a fast link fully; more than 8 exceed its rate limit."""
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 _HEADER_BYTES = 32 * 1024
 """First request for a header. Those of 4-bit models in files of 5 GB have 20 to 30 KB."""
 _SHA256_DIGITS = 64
@@ -69,9 +69,9 @@ class HubFile:
 
     name: str
     size_bytes: int | None
-    """None if the server does not say it, as some mirrors."""
+    """None if the server omits it, as some mirrors do."""
     etag: str
-    """The SHA-256 of a large file, git's SHA-1 of a small one; empty if the server does not say it."""
+    """The SHA-256 of a large file, git's SHA-1 of a small one; empty if the server omits it."""
 
     @property
     def sha256(self) -> str:
@@ -137,7 +137,7 @@ class HubRepository:
         return revision, files
 
     def _ask(self, request: Callable[[], _T], tell: Callable[[str], None], look: Callable[[], None]) -> _T:
-        """Call the hub's library, and again if the hub is busy."""
+        """Call the hub's library, and retry while the hub is busy."""
         tries = 0
         while True:
             with hub_answers(self.name):
@@ -154,7 +154,7 @@ class HubRepository:
     def fetch(
         self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
     ) -> list[HubFile]:
-        """Fetch `files`, as far as they are not there yet. Returns them with what the server says about them."""
+        """Fetch the missing ones of `files`. Returns them with the server's sizes and digests."""
         files = self.measure(revision, files, watch)
         wanted = [file for file in files if not _is_complete(staging.files / file.name, file)]
         for file in wanted:
@@ -192,7 +192,7 @@ class HubRepository:
         """`fetch` for files that do not enter the store as they are, so that the store cannot verify them.
 
         Raises:
-            CorruptModel: a file has another digest than the hub says. It is deleted.
+            CorruptModel: a file's digest differs from the hub's. It is deleted.
         """
         for file in self.fetch(revision, files, staging, watch):
             path = staging.files / file.name
@@ -211,7 +211,7 @@ class HubRepository:
         """Write `files`, whose sizes are known, with their headers only: the rest is a hole, which takes no space on the
         disk.
 
-        `missing_bytes` tells how many more bytes of a header are needed, from the beginning of the file and its size.
+        `missing_bytes` returns how many more bytes of a header are needed, from the beginning of the file and its size.
         """
         tally, what = _Tally(), f"reading the headers of {self.name}"
         with hub_errors(self.name), open_hub_client() as client:
@@ -304,7 +304,7 @@ def _in_parallel(
             thread.start()
         while len(results) < len(items):
             with suppress(Empty):
-                result = finished.get(timeout=_LOOK_SECONDS)
+                result = finished.get(timeout=_POLL_SECONDS)
                 if isinstance(result, BaseException):
                     raise result
                 results[result[0]] = result[1]
@@ -313,5 +313,5 @@ def _in_parallel(
         todo.clear()
         tally.stopping.set()  # running jobs end at their next progress callback
         for thread in threads:
-            thread.join(_LOOK_SECONDS)
+            thread.join(_POLL_SECONDS)
     return [results[index] for index in range(len(items))]

@@ -57,7 +57,7 @@ async def fetch_from_peer(
         ProtocolError: `info` is invalid.
         Refused: another version of the model is stored here.
         CorruptModel: a file had the wrong digest twice.
-        PeerLost: the peer does not answer.
+        PeerLost: the peer does not reply.
         DeadlineExceeded: the peer is too slow.
         NoRoom: the disk has too little space.
     """
@@ -113,7 +113,7 @@ async def fetch_files(
     read_chunk: ReadChunk,
     watch: ProgressObserver,
 ) -> None:
-    """Fetch those of `files` that are not in `directory` yet. Each is verified before it is moved there.
+    """Fetch the files that are missing in `directory`. Each is verified before it is moved there.
 
     Partial files are in `scratch`, and the next attempt continues them. The caller has checked `info` (`check_info`).
     """

@@ -45,7 +45,7 @@ class ModelCards:
         self._timeout_seconds = timeout_seconds
         self._remembered: OrderedDict[tuple[ModelId, str], ModelInfo] = OrderedDict()
         """By id and the digest of the model or of its files: the same weights may be stored under several ids."""
-        transport.serve(MODEL_INFO, self._answer)
+        transport.serve(MODEL_INFO, self._on_request)
 
     def holders(self, model_id: ModelId) -> dict[NodeId, str]:
         """Live nodes that stay in the mesh and hold `model_id`, each with its digest of the model.
@@ -93,7 +93,7 @@ class ModelCards:
 
         Raises:
             UnknownModel: no live node holds it.
-            PeerLost: the nodes that hold it do not answer.
+            PeerLost: the nodes that hold it do not reply.
         """
         local, versions = self._local(model_id), self._versions(model_id)
         newest = next(iter(versions.values()), None)
@@ -127,7 +127,7 @@ class ModelCards:
             return info
         raise PeerLost(f"no node that holds {model_id} answers: {failure}", do="try again in a moment")
 
-    async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
         model_id = decode(ModelInfoRequest, payload).model_id
         local = max(filter(None, (self._local(model_id), self._local_part(model_id))), key=_pulled_at, default=None)

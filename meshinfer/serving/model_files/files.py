@@ -77,7 +77,7 @@ class ModelFiles:
         self._node_id, self._call = transport.node_id, call
         self._fetching = Locks[ModelId]()
         self._fetching_texts = Locks[ModelId]()
-        transport.serve(MODEL_CHUNK, self._answer)
+        transport.serve(MODEL_CHUNK, self._on_request)
 
     async def path(self, model_id: ModelId, progress: Callable[[int, int], None]) -> Path:
         """The model's directory, with the files' sizes checked; fetched first if it is not here.
@@ -86,7 +86,7 @@ class ModelFiles:
 
         Raises:
             UnknownModel: no live node holds it. CorruptModel: a file does not match its digest.
-            PeerLost, DeadlineExceeded: the peers that hold it do not answer. NoRoom: the disk is full.
+            PeerLost, DeadlineExceeded: the peers that hold it do not reply. NoRoom: the disk is full.
         """
         if await trio.to_thread.run_sync(self._store.info, model_id) is None:
             with self._transfers.running(Transfer(model_id)) as transfer:
@@ -105,7 +105,7 @@ class ModelFiles:
     async def get(self, model_id: ModelId, progress: Callable[[Progress], None]) -> None:
         """Store the model here: from another node if one has it, otherwise from the hub, in a process of its own.
 
-        A stored model is replaced if its source has changed. That of a copy is the mesh.
+        A stored model is replaced if its source has changed. The source of a copy is the mesh.
 
         Raises:
             BadInput: there is no such model, or it cannot run here.
@@ -281,7 +281,7 @@ class ModelFiles:
     def _shown(
         self, model_id: ModelId, start: int, end: int, progress: Callable[[int, int], None] = lambda _done, _total: None
     ) -> Generator[Callable[[int, int], None]]:
-        """`progress` for a fetch of layers `[start, end)`, which is shown while this context is open."""
+        """Wrap `progress` so that the fetch of layers `[start, end)` is listed while this context is open."""
         what = f"fetching {format_layers([(start, end)])}"
         with self._transfers.running(Transfer(model_id)) as transfer:
 
@@ -296,7 +296,7 @@ class ModelFiles:
         return lambda: [node for node, digest in self._cards.holders(card.model_id).items() if digest == card.digest]
 
     def _reader(self, info: ModelInfo, source: NodeId | None = None) -> ReadChunk:
-        """A function that reads chunks from one peer that holds the model until that peer fails, then from the next. With
+        """A function that reads chunks from one holder of the model, and fails over to the next. With
         `source`, only from that one.
         """
         model_id, failed = info.card.model_id, set[NodeId]()
@@ -325,7 +325,7 @@ class ModelFiles:
 
         return read
 
-    async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
         return encode(await self._read_here(decode(ModelChunkRequest, payload)))
 

@@ -1,6 +1,6 @@
 """Describes models of the hub that no node has, so that they can be planned before they are pulled.
 
-This node asks the hub itself. If it gets no answer, it asks other nodes: perhaps only one of them has the internet.
+This node asks the hub itself. If that fails, it asks other nodes: perhaps only one of them has internet access.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from meshinfer.wire.messages import HUB_MODEL, HubModel, ModelInfoRequest
 
 REMEMBERED_MODELS = 64
 FRESH_SECONDS = 60.0
-"""For so long the hub is not asked again whether a model has a newer revision."""
+"""How long a description is cached before the hub is checked for a newer revision."""
 HEAD_START_SECONDS = 5.0
-"""How long one node is waited for before the next one is asked, too. An answer usually takes 3 to 10 s."""
+"""Delay before a hedged request goes to the next node. A reply usually takes 3 to 10 s."""
 NODES_ASKED = 8
 ANSWER_SECONDS = 50.0
-"""Time limit for another node. The command line waits 60 s for its answer."""
+"""Time limit for another node. The command line waits 60 s for its response."""
 DESCRIPTIONS_AT_ONCE = 2
 """Each runs an engine process, which takes 300 MB."""
 
@@ -69,10 +69,10 @@ class HubModels:
         self._found: OrderedDict[ModelId, FoundOnHub] = OrderedDict()
         self._asking = Locks[ModelId]()
         self._descriptions = trio.CapacityLimiter(DESCRIPTIONS_AT_ONCE)
-        transport.serve(HUB_MODEL, self._answer)
+        transport.serve(HUB_MODEL, self._on_request)
 
     async def get(self, model_id: ModelId, *, fresh_seconds: float | None = None) -> FoundOnHub:
-        """The newest revision of a model. An answer of the hub counts for `fresh_seconds`, by default FRESH_SECONDS.
+        """The newest revision of a model. A description is cached for `fresh_seconds`, by default FRESH_SECONDS.
 
         Raises:
             UnknownModel, BadInput, CorruptModel: as a pull would.
@@ -100,7 +100,7 @@ class HubModels:
         return [card.node_id for card in others[: NODES_ASKED - 1]]
 
     async def _first_answer(self, model_id: ModelId, nodes: list[NodeId]) -> FoundOnHub:
-        """Ask one node after the other, the next one when the last has failed or takes long."""
+        """Send hedged requests: ask the next node when the previous one has failed or is slow."""
         answers: list[FoundOnHub | MeshinferError] = []
         failures: list[MeshinferError] = []
 
@@ -144,7 +144,7 @@ class HubModels:
         finally:
             stopped.set()
 
-    async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
-        # Only by itself: the caller asks the others.
+        # Do not forward the request: the caller asks the other nodes itself.
         return encode((await self._get(decode(ModelInfoRequest, payload).model_id, [])).model)

@@ -44,7 +44,7 @@ class DownloadOutcome:
     has_dialled: bool
     """Whether any node could be reached over a direct channel."""
     damaged: Mapping[int, tuple[NodeId, ...]] = field(default_factory=dict)
-    """By number: pieces that came damaged and are still missing, with the nodes that sent them."""
+    """By number: pieces that arrived damaged and are still missing, with the nodes that sent them."""
 
 
 class RunningDownload(Protocol):
@@ -88,7 +88,7 @@ class Download:
         sources = [holder.hub_source for holder in holders if holder.hub_source]
         self._hub = HubSender(sources, part, pieces, self._queue, lambda: self.network_share == 1) if sources else None
         self._hub_threads: list[threading.Thread] = []
-        """One for each try."""
+        """One for each attempt."""
 
     def start(self) -> None:
         for thread in self._threads:
@@ -156,7 +156,7 @@ class Download:
             channel.close()
 
     def _share_of_channel(self) -> float:
-        """The share of the time for each of the channels, which take turns by chance."""
+        """The share of the time for each channel. The channels are not coordinated."""
         if self.network_share == 1:
             return 1.0
         return self.network_share / max(1, sum(thread.is_alive() for thread in self._threads))

@@ -1,6 +1,6 @@
 """Exchanges pieces of model files with other nodes: fetches those that this node needs, and serves those that it has.
 
-    1. the nodes' cards name holders; each is asked for a direct channel and says which pieces it has
+    1. the nodes' cards name holders; each offers a direct channel and lists the pieces that it has
     2. the index of pieces is read from one of them, as a control message
     3. the missing pieces are downloaded from all holders at once, verified and stored (`piece_download`)
     4. if the holders are slow, the hub sends pieces too (`piece_hub`)
@@ -64,12 +64,12 @@ INDEX_WAIT_SECONDS = 60.0
 """How long to wait for a holder that is still indexing the model, at 0.5 GB/s. Then all of the model is copied instead."""
 MAX_HOSTS = 32
 SMALL_NETWORK_SHARE = 0.25
-"""Share of the time for copies that nothing waits for, and for transfers during an answer. At full speed, the median time between
+"""Share of the time for copies that nothing waits for, and for transfers during inference. At full speed, the median time between
 tokens was 14 % longer on a small machine; with this share it was unchanged."""
 SPARE_FACTOR = 4
 """Such a copy may use a quarter of the free disk space."""
 TRIES = 4
-"""Attempts in a row that bring nothing. The pauses between them take 3.5 s, enough for a Wi-Fi roam."""
+"""Consecutive attempts without progress. The pauses between them take 3.5 s, enough for a Wi-Fi roam."""
 
 
 class NotShared(MeshinferError):
@@ -89,7 +89,7 @@ class PieceExchange:
         call: calls another node.
         best_host: the address at which a node is reached at present, if it is known.
         in_use: returns the digests of the models of which this node has seats. Their parts stay when the disk is full.
-        gives_way: whether answers come before a transfer of this model from these nodes at present.
+        gives_way: whether to throttle a transfer of this model from these nodes at present.
         called: returns the display name of a node.
     """
 
@@ -187,7 +187,7 @@ class PieceExchange:
         is_spare: bool = False,
         for_rank: bool = False,
     ) -> ModelPart:
-        """Fetch those of the chosen pieces that are not here.
+        """Fetch the chosen pieces that are missing here.
 
         Args:
             info: of the model.
@@ -200,8 +200,8 @@ class PieceExchange:
 
         Raises:
             NotShared: no holder can send pieces.
-            CorruptModel: a piece came damaged from every node that has it.
-            PeerLost: no holder answers any more. What has arrived is kept.
+            CorruptModel: a piece arrived damaged from every node that has it.
+            PeerLost: no holder replies any more. What has arrived is kept.
             NoRoom: the disk is full.
         """
         known = await trio.to_thread.run_sync(self.parts.find, info.card.model_id, info.card.digest)
@@ -320,7 +320,7 @@ class PieceExchange:
 
         Raises:
             NotShared: no node can send pieces.
-            PeerLost: no node answers.
+            PeerLost: no node replies.
         """
         deadline = trio.current_time() + INDEX_WAIT_SECONDS
         silent = 0
@@ -346,7 +346,7 @@ class PieceExchange:
             await trio.sleep(2.0**silent / 4)
 
     async def _ask(self, info: ModelInfo, nodes: Sequence[NodeId]) -> tuple[list[Holder], list[MeshinferError]]:
-        """The offers of these nodes, and the errors of those that refuse or do not answer."""
+        """The offers of these nodes, and the errors of those that refuse or do not reply."""
         request = encode(PiecesRequest(info.card.model_id, info.card.digest, self._server.certificate_der))
         found: list[Holder] = []
         failures: list[MeshinferError] = []
@@ -396,7 +396,7 @@ class PieceExchange:
         return await trio.to_thread.run_sync(begin)
 
 
-# The largest models have 100,000 pieces. To go through them takes a tenth of a second, so these functions run in threads.
+# The largest models have 100,000 pieces. Iterating over them takes a tenth of a second, so these functions run in threads.
 
 
 def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]:
@@ -405,7 +405,7 @@ def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]
 
 
 def _missing(part: ModelPart, choose: Callable[[PieceIndex], Sequence[Piece]]) -> tuple[Sequence[Piece], list[Piece]]:
-    """The chosen pieces, and those of them that are not here."""
+    """The chosen pieces, and the missing ones among them."""
     chosen = choose(part.index)
     return chosen, part.missing(chosen, ProgressObserver())
 
@@ -415,7 +415,7 @@ def _checksum(part: ModelPart) -> bytes:
 
 
 def _report(progress: Callable[[int, int], None], before: int, total: int, arrived: int) -> None:
-    progress(min(before + arrived, total), total)  # a piece that came damaged arrives twice
+    progress(min(before + arrived, total), total)  # a damaged piece is counted twice
 
 
 def _files_with_more(part: ModelPart, needed: Iterable[Piece]) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.25
 SLOW_LOOK_SECONDS = 1.0
-"""For a download that gives way. Each poll costs the agent 3 ms, and delays a runner on the same core by as much."""
+"""The polling interval of a throttled download. Each poll costs the agent 3 ms, and delays a runner on the same core by as much."""
 
 
 async def fetch_from_all(
@@ -34,7 +34,7 @@ async def fetch_from_all(
 ) -> DownloadOutcome:
     """Fetch pieces from all these nodes at once, as far as they have them.
 
-    `report` is called at least once a second with the number of bytes that have arrived. The engine learns of them too.
+    `report` is called at least once a second with the number of bytes that have arrived. The engine's list of ranges is updated too.
     `network_share` is called as often, and returns the share of the time in which to receive from now on.
 
     Raises:

@@ -1,4 +1,4 @@
-"""Where the pieces of a model lie on this node's disk, in a form that another process can use."""
+"""The locations of a model's pieces on this node's disk, in a form that another process can use."""
 
 from __future__ import annotations
 

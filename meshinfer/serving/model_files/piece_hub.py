@@ -1,4 +1,4 @@
-"""Adds the hub to a download of pieces, for as long as it is quicker than the other nodes.
+"""Adds the hub to a download of pieces, for as long as it is faster than the other nodes.
 
 The nodes send pieces from the first layer on, and the hub from the last one. If the hub is slower or fails, the nodes take over
 its pieces, and it is tried again after a back-off. A hub that has sent wrong bytes is not asked again.
@@ -21,11 +21,11 @@ from meshinfer.serving.model_files.piece_queue import PieceQueue
 MEASURE_SECONDS = 5.0
 """Rates are measured over this time."""
 LONG_SECONDS = 30.0
-"""The hub is not asked if the nodes finish sooner."""
+"""Skip the hub when peers would finish within this time."""
 FAST_BYTES_PER_SECOND = 50e6
-"""Nor if they send at this rate: one connection to the hub is rarely quicker."""
+"""Skip the hub when peers reach this rate: one connection to the hub is rarely faster."""
 BACK_OFF_SECONDS = 60.0
-"""Pause after the first try; it doubles with each further one. A try that fails wastes what the hub sends in MEASURE_SECONDS."""
+"""Back-off after the first attempt; it doubles each time. A failed attempt wastes what the hub sends in MEASURE_SECONDS."""
 _HUB = NodeId("hub")
 
 
@@ -54,7 +54,7 @@ class HubSender:
         self._measured_since = clock(), 0
         self._rate_to_beat = 0.0
         self._not_before, self._back_off = 0.0, BACK_OFF_SECONDS
-        """No try starts before this time, which is infinite while one runs and after the last one."""
+        """No attempt starts before this time, which is infinite while one runs and after the last one."""
         self.received_bytes = self._stored_bytes = 0
         self.is_connected = False
         self.state = ""

@@ -1,6 +1,6 @@
 """Distributes the pieces of one fetch among the nodes that have them. Each node is asked by a thread of its own.
 
-A fast node takes more pieces than a slow one. What a lost node was asked for goes back into the queue, and a piece that came
+A fast node takes more pieces than a slow one. The pieces of a lost node go back into the queue, and a piece that arrived
 damaged is requested from another node.
 """
 
@@ -15,7 +15,7 @@ from meshinfer.base.units import MIB
 from meshinfer.models.pieces import Piece
 
 REQUEST_BYTES = 16 * MIB
-"""Pieces of about this size are requested together. With two requests under way, a connection never runs dry; raising it
+"""Pieces of about this size are requested together. With two requests in flight, a connection is never idle; raising it
 makes the end of a fetch wait longer for its slowest node."""
 
 
@@ -37,14 +37,14 @@ class PieceQueue:
 
     @property
     def senders_of_damage(self) -> dict[Piece, frozenset[NodeId]]:
-        """Pieces that came damaged and are still missing, with the nodes that sent them."""
+        """Pieces that arrived damaged and are still missing, with the nodes that sent them."""
         with self._changed:
             return {piece: frozenset(self._damaged[piece]) for piece in self._waiting if piece in self._damaged}
 
     def take(self, node: NodeId, held: Collection[int], *, wait: bool) -> list[Piece]:
         """The pieces to request from `node` next; empty if there are none for it.
 
-        With `wait`, an empty answer is final: until then, pieces requested from other nodes might come back.
+        With `wait`, an empty result is final: until then, pieces requested from other nodes might come back.
         """
         with self._changed:
             while not self._ended:
@@ -75,7 +75,7 @@ class PieceQueue:
             return True
 
     def came(self, piece: Piece) -> None:
-        """The piece is stored."""
+        """Record that the piece is stored."""
         with self._changed:
             del self._under_way[piece]
             self._changed.notify_all()
@@ -88,7 +88,7 @@ class PieceQueue:
             self._changed.notify_all()
 
     def lost(self, node: NodeId) -> None:
-        """Nothing more comes from `node`: others are asked for its pieces."""
+        """Record that `node` is lost, and requeue its pieces for the others."""
         with self._changed:
             for piece in [piece for piece, other in self._under_way.items() if other == node]:
                 del self._under_way[piece]

@@ -68,7 +68,7 @@ class Pulls:
         """The running pull of `model_id`, or a new one. With `spread`, each node of the mesh gets its share of it.
 
         Raises:
-            NodeLeaving: this node ends.
+            NodeLeaving: this node is shutting down.
             Refused: the running one is of the other kind.
         """
         pull = self._by_model.get(model_id)
@@ -119,7 +119,7 @@ class Pulls:
             error = failure
         except Exception:  # a bug must only end this pull
             log.exception("pulling %s failed", pull.model_id)
-            error = MeshinferError("this node made a mistake", do="look into its log")
+            error = MeshinferError("internal error", do="look into its log")
         finally:
             pull.error = error
             pull.ended.set()

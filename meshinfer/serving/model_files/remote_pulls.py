@@ -17,13 +17,13 @@ class RemotePulls:
 
     def __init__(self, transport: Transport, call: Call, own: Pulls) -> None:
         self._call, self._own = call, own
-        transport.serve(CANCEL_PULL, self._answer)
+        transport.serve(CANCEL_PULL, self._on_request)
 
     async def cancel(self, model_id: ModelId, node_id: NodeId) -> bool:
         """End the pull of `model_id` on another node. False if its agent runs none."""
         answer = await self._call(node_id, CANCEL_PULL, encode(ModelInfoRequest(model_id)), CALL_SECONDS)
         return decode(PullCancelled, answer).was_running
 
-    async def _answer(self, peer: NodeId, payload: bytes) -> bytes:
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
         return encode(PullCancelled(await self._own.cancel(decode(ModelInfoRequest, payload).model_id)))

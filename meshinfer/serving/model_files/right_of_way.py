@@ -1,4 +1,4 @@
-"""Decides when transfers of model files leave the network and the processor to answers."""
+"""Decides when transfers of model files are throttled, so that they do not slow down inference."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.topology.card import NodeCard
 
 LINGER_SECONDS = 10.0
-"""A node counts as answering for this long after its last session. Its card may be 6 s old, and may show the pause between two
-answers."""
+"""A node counts as busy for this long after its last session. Its card may be 6 s old, or fall between two requests."""
 
 
 class RightOfWay:
@@ -26,7 +25,7 @@ class RightOfWay:
         return now < self._answered_at.get(node_id, -math.inf) + LINGER_SECONDS
 
     def gives_way(self, model_id: ModelId, own_card: NodeCard, senders: Iterable[NodeCard], now: float) -> bool:
-        """Whether this node should fetch files of the model slowly, because it answers, or a node that sends them does.
+        """Whether to throttle a fetch of the model's files, because this node or a sender is serving requests.
 
         A transfer runs at full speed if a seat here waits for its files, because requests then wait too.
         """

@@ -1,10 +1,10 @@
-"""Brings a model to the mesh once, to each node the layers that it would run.
+"""Downloads a model once and distributes it over the mesh: each node gets the layers that it would run.
 
     this node ── weight files ◀── hub                  some at a time
               ── take your share ──▶ each node, which fetches its pieces from here
               ◀─ done, and the files of which it needs more ─
 
-So no node needs disk space for all of the model. The nodes say themselves what they miss: after an interruption, or if a node
+So no node needs disk space for all of the model. Each node reports what it is missing: after an interruption, or if a node
 is lost or its disk is full, the next attempt fetches only that. If nodes of the mesh have the model already, nothing comes from
 the hub.
 """
@@ -48,7 +48,7 @@ ANNOUNCE_SECONDS = 10.0
 LOOK_SECONDS = 0.2
 RETRY_SECONDS = 2.0
 TRIES = 3
-"""Attempts in a row that bring a node nothing."""
+"""Consecutive attempts in which no node makes progress."""
 
 ReportProgress = Callable[[Progress], None]
 ShowPreview = Callable[[ModelId, Workload, Constraints], Awaitable[Preview]]
@@ -100,7 +100,7 @@ class Spreading:
         is_outdated = False
         if held := await trio.to_thread.run_sync(self._store.info, model_id):
             if held.repository:
-                await self._get_whole(model_id, report)  # looks for a newer revision
+                await self._get_whole(model_id, report)  # checks for a newer revision
             else:
                 await self._wait_announced_here(held.card)  # it may have been stored just now
         elif in_mesh := await self._info_in_mesh(model_id):

@@ -1,4 +1,4 @@
-"""The models and layers that this node is getting now, so that every node can show them."""
+"""The running transfers of models and layers to this node, so that every node can show their progress."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshinfer.topology.card import TransferReport
 
 
 class Transfer:
-    """Files of a model on their way to this node."""
+    """A transfer of a model's files to this node."""
 
     def __init__(self, model_id: ModelId) -> None:
         self.model_id = model_id
@@ -30,7 +30,7 @@ class Transfer:
 
     @property
     def bytes_per_second(self) -> float:
-        """0 if it is not known yet."""
+        """0 if the rate is not known yet."""
         return self._meter.bytes_per_second
 
     def report(self) -> TransferReport:
@@ -56,6 +56,6 @@ class Transfers:
             self._running.remove(transfer)
 
     def reports(self) -> tuple[TransferReport, ...]:
-        """Those of which bytes have arrived, one per model."""
+        """The transfers that have received bytes, one per model."""
         found = {each.model_id: each.report() for each in self._running if each.progress.total_bytes}
         return tuple(found.values())
