@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import os
 import pickle
 import random
 import socket
@@ -71,6 +70,7 @@ from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
+from meshinfer.system.async_processes import wait_for_end_of_stdin
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.memory import map_large_blocks
 from meshinfer.system.power import stay_awake, until_low
@@ -547,8 +547,7 @@ def main() -> None:
     logging.getLogger("meshinfer").setLevel(level)
 
     async def leave_with_stdin(scope: trio.CancelScope) -> None:
-        async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
-            await stdin.receive_some()
+        await wait_for_end_of_stdin()
         scope.cancel()
 
     async def run() -> None:

@@ -28,7 +28,6 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
-from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
 
@@ -49,6 +48,12 @@ from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.system.priority import lower_priority
+from meshinfer.system.processes import (
+    MessageSocket,
+    error_line,
+    parent_socket,
+)
+from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.runner_control import (
     AgentMessage,
     ConnectionTaken,
@@ -107,7 +112,7 @@ def main() -> None:
     match given.command:
         case "seat":
             end_with_a_starved_thread()
-            be_seat(socket.socket(fileno=given.fd))
+            be_seat(parent_socket(given.fd))
         case "describe":
             _job(lambda: _describe(given.directory, given.model_id, given.digest))
         case "check":
@@ -120,7 +125,7 @@ def main() -> None:
         case "grammar":
             from meshinfer.text.grammar.process import follow_grammars  # noqa: PLC0415 - loads llguidance
 
-            follow_grammars(Connection(given.fd), given.directory, given.vocabulary)
+            follow_grammars(MessageSocket(parent_socket(given.fd), MAX_RECORD_BYTES), given.directory, given.vocabulary)
             os._exit(0)
         case "reference":
             _job(lambda: _reference(given.directory, given.question))
@@ -258,23 +263,19 @@ def _share(load: LoadSeat) -> tuple[int, int, int, int]:
 
 
 def _job(work: Callable[[], str]) -> NoReturn:
-    """Print what `work` returns, or its error in the form that `models.engine_jobs` parses, and exit."""
+    """Print what `work` returns, or its error as the last line of a job (`system.processes`), and exit."""
     try:
         line, code = work(), 0
     except MeshinferError as error:
-        line, code = _report(error), 1
+        line, code = error_line(error), 1
     except OSError as error:
-        line, code = _report(BadInput(str(error), expected="files that can be read and written")), 1
+        line, code = error_line(BadInput(str(error), expected="files that can be read and written")), 1
     except Exception as error:  # noqa: BLE001 - any error ends this process, and the caller must learn which
         traceback.print_exc()
-        line, code = _report(MeshinferError(f"{type(error).__name__}: {error}")), 1
+        line, code = error_line(MeshinferError(f"{type(error).__name__}: {error}")), 1
     print(line, flush=True)  # noqa: T201 - the job's result
     sys.stderr.flush()
     os._exit(code)  # a normal exit may be aborted by MLX's threads
-
-
-def _report(error: MeshinferError) -> str:
-    return json.dumps({"error": {"code": error.code, "what": error.what, "expected": error.expected, "do": error.do}})
 
 
 def _describe(directory: Path, model_id: str, digest: str) -> str:

@@ -52,7 +52,7 @@ from meshinfer.cli.plan import previews
 from meshinfer.cli.status import layers_of, links_table
 from meshinfer.config import Settings
 from meshinfer.engine.mlx.cpu.build import built_library
-from meshinfer.models.engine_process import engine_command
+from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan

@@ -14,7 +14,6 @@ import dataclasses
 import faulthandler
 import json
 import logging
-import os
 import queue
 from collections.abc import Sequence
 from contextlib import suppress
@@ -455,11 +454,9 @@ async def _cancel_on_signal(scope: trio.CancelScope) -> None:
 
 async def _cancel_at_end_of_stdin(scope: trio.CancelScope) -> None:
     """Cancel the agent when its standard input is closed."""
-    import trio
+    from meshinfer.system.async_processes import wait_for_end_of_stdin
 
-    async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
-        while await stdin.receive_some():
-            pass
+    await wait_for_end_of_stdin()
     _leave(scope)
 
 

@@ -7,23 +7,28 @@ with exit code 1.
 
 from __future__ import annotations
 
-import json
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 import msgspec
 
-from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.engine_process import engine_command, engine_options
 from meshinfer.models.filenames import TOKENIZER
 from meshinfer.models.gguf_parts import gguf_parts
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.watched_process import wait_watched
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.system.async_processes import run_job
+from meshinfer.system.processes import (
+    last_line,
+    module_command,
+    reported_error,
+    start_child,
+    wait_watched,
+)
 
 Describe = Callable[[Path, ModelId, ProgressObserver], ModelCard]
 
@@ -32,6 +37,16 @@ _START_SECONDS = 120.0
 _BYTES_PER_SECOND = 20e6
 """The slowest supported disk. It determines the time limit for reading a whole model."""
 _MAX_OUTPUT_BYTES = 4 * 1024 * 1024
+
+
+def engine_command(*arguments: str) -> list[str]:
+    """The command line of `meshinfer.runner` with these arguments."""
+    return module_command("meshinfer.runner", *arguments)
+
+
+async def run_engine(arguments: Sequence[str], seconds: float) -> subprocess.CompletedProcess[bytes] | None:
+    """Run a job of the engine, as `async_processes.run_job`."""
+    return await run_job(engine_command(*arguments), seconds)
 
 
 def describe(directory: Path, model_id: ModelId, watch: ProgressObserver, *, digest: str = "") -> ModelCard:
@@ -98,7 +113,7 @@ def _run(arguments: list[str], size_bytes: int, what: str, watch: ProgressObserv
     allowed_seconds = _START_SECONDS + size_bytes / _BYTES_PER_SECOND
     # Files instead of pipes, because nobody reads the output while the process runs and a full pipe would block it.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-        process = subprocess.Popen(engine_command(*arguments), stdout=output, stderr=errors, **engine_options())
+        process, _ = start_child(engine_command(*arguments), stdout=output, stderr=errors)
         code = wait_watched(
             process,
             allowed_seconds,
@@ -106,22 +121,13 @@ def _run(arguments: list[str], size_bytes: int, what: str, watch: ProgressObserv
             lambda: watch(what, 0, size_bytes),
             do="check whether the disk works",
         )
-        line = _tail(output, _MAX_OUTPUT_BYTES).strip().rpartition(b"\n")[2]
+        line = last_line(_tail(output, _MAX_OUTPUT_BYTES))
         if code == 0 and line:
             return line
-        raise _reported(line) or MeshinferError(
+        raise reported_error(line) or MeshinferError(
             f"the engine ended with code {code} while {what}: {_last_lines(errors)}",
             do="`python -m meshinfer.runner accelerator` shows whether the engine works on this machine",
         )
-
-
-def _reported(line: bytes) -> MeshinferError | None:
-    try:
-        error: Any = json.loads(line)["error"]
-        kind = ERRORS_BY_CODE.get(error["code"], MeshinferError)
-        return kind(str(error["what"]), expected=str(error.get("expected", "")), do=str(error.get("do", "")))
-    except (ValueError, KeyError, TypeError):
-        return None
 
 
 def _last_lines(errors: BinaryIO) -> str:

@@ -8,21 +8,33 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections import deque
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 import trio
 
-from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.system.async_processes import (
+    read_lines,
+    start_child,
+    stop_child,
+)
 from meshinfer.system.priority import lower_priority
+from meshinfer.system.processes import (
+    HUB_TOKEN_VARIABLES,
+    error_line,
+    module_command,
+    reported_error,
+    without_secrets,
+)
 
 log = logging.getLogger(__name__)
 
@@ -31,10 +43,9 @@ LINE_SECONDS = 0.5
 STOP_SECONDS = 5.0
 """Time for the process to stop by itself. After a kill the next pull continues too, but its helpers run to their end."""
 NICE = 10
-"""Answers come before the hashing of files."""
+"""Inference has priority over the hashing of files."""
 _AS_IT_IS = "--as-it-is"
-_MAX_ERROR_CHARACTERS = 4096
-_SECRETS = ("MESHINFER_JOIN_CODE", "MESHINFER_API_KEY")
+_MAX_ERROR_CHARACTERS = 1024
 
 
 async def pull_in_process(
@@ -56,66 +67,45 @@ async def stage_in_process(
 
 
 async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> ModelId:
-    process = await trio.lowlevel.open_process(
-        # -P: do not import modules from the current directory.
-        [sys.executable, "-P", "-m", "meshinfer.models.pull_process", *arguments],
+    process, _ = await start_child(
+        module_command("meshinfer.models.pull_process", *arguments),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        start_new_session=True,  # a Ctrl-C in the terminal is for the agent
-        env={name: value for name, value in os.environ.items() if name not in _SECRETS},
+        env=without_secrets(keep=HUB_TOKEN_VARIABLES),
     )
-    errors: list[str] = []
-    last: dict[str, Any] = {}
+    errors: deque[str] = deque(maxlen=3)
+    result = ""
+
+    def handle(line: str) -> None:
+        nonlocal result
+        try:
+            message: dict[str, Any] = json.loads(line) if line.startswith("{") else {}  # libraries may print too
+        except ValueError:  # the process was killed in the middle of a line
+            return
+        if "what" in message:
+            progress(Progress(message["what"], message["done_bytes"], message["total_bytes"]))
+        elif "note" in message:
+            log.warning("%s", message["note"])
+            progress(Progress(message["note"], 0, 0))
+        elif message:
+            result = line
+
+    def keep_error(line: str) -> None:
+        errors.append(line[-_MAX_ERROR_CHARACTERS:])
+
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_collect, process, errors)
-            async for last in _lines(process):
-                if "what" in last:
-                    progress(Progress(last["what"], last["done_bytes"], last["total_bytes"]))
-                elif "note" in last:
-                    log.warning("%s", last["note"])
-                    progress(Progress(last["note"], 0, 0))
+            nursery.start_soon(read_lines, process.stderr, keep_error)
+            await read_lines(process.stdout, handle)
     finally:
-        with trio.CancelScope(shield=True):
-            await _stop(process)
-    if "complete" in last:
-        return ModelId(last["complete"])
-    if "error" in last:
-        raise _error(last["error"])
-    raise MeshinferError(
-        f"the pull of {arguments[1]} ended without a result: {' / '.join(''.join(errors).splitlines()[-3:]) or 'no output'}",
+        await stop_child(process, STOP_SECONDS)
+    if result and (model_id := json.loads(result).get("complete")):
+        return ModelId(model_id)
+    raise reported_error(result.encode()) or MeshinferError(
+        f"the pull of {arguments[1]} ended without a result: {' / '.join(errors) or 'no output'}",
         do="pull again to continue",
     )
-
-
-async def _stop(process: trio.Process) -> None:
-    assert process.stdin is not None
-    await process.stdin.aclose()
-    with trio.move_on_after(STOP_SECONDS):
-        await process.wait()
-    process.kill()
-    await process.wait()
-
-
-async def _lines(process: trio.Process) -> AsyncGenerator[dict[str, Any]]:
-    assert process.stdout is not None
-    rest = b""
-    async for data in process.stdout:
-        *lines, rest = (rest + data).split(b"\n")
-        for line in lines:
-            if line.startswith(b"{"):  # libraries may write something too
-                yield json.loads(line)
-
-
-async def _collect(process: trio.Process, errors: list[str]) -> None:
-    assert process.stderr is not None
-    async for data in process.stderr:
-        errors[:] = ["".join(errors)[-_MAX_ERROR_CHARACTERS:], data.decode(errors="replace")]
-
-
-def _error(told: dict[str, str]) -> MeshinferError:
-    return ERRORS_BY_CODE.get(told["code"], MeshinferError)(told["what"], expected=told["expected"], do=told["do"])
 
 
 # --- in the process -------------------------------------------------------------------------------
@@ -139,7 +129,7 @@ def main(root: Path, what: str, *stage: str) -> None:
     try:
         model_id = _pull(root, what, stage, ProgressObserver(show, stopping.is_set))
     except MeshinferError as error:
-        _say({"error": {"code": error.code, "what": error.what, "expected": error.expected, "do": error.do}})
+        print(error_line(error), flush=True)  # noqa: T201 - the job's result
     else:
         _say({"complete": model_id})
 

@@ -9,16 +9,17 @@ import contextlib
 import os
 import queue
 import socket
-import struct
 import threading
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import NoReturn
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.system.processes import (
+    MessageSocket,
+)
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage
 
@@ -26,8 +27,6 @@ HEARTBEAT_SECONDS = 0.25
 """The agent judges silent and hanging runners by these (`serving.seats.runner_progress`); raising it delays both verdicts."""
 LAST_WORDS_SECONDS = 1.0
 """Time to send the queued messages when the process ends; it exits after that even if the agent does not read."""
-_MOST_DESCRIPTORS = 8
-"""One comes with each `TakeConnection`, and a message is read by itself."""
 _OUTBOX_MESSAGES = 1024
 """Enough for a report per layer and more: it is full only if the agent has not read for minutes."""
 
@@ -36,11 +35,9 @@ class AgentConnection:
     """The runner's side of the socket pair."""
 
     def __init__(self, connection: socket.socket, progress: RunnerCounters) -> None:
-        self._connection = connection
+        self._messages = MessageSocket(connection, MAX_MESSAGE_BYTES)
         self._progress = progress
         self._outbox: queue.Queue[RunnerMessage | None] = queue.Queue(_OUTBOX_MESSAGES)
-        self._descriptors: deque[int] = deque()
-        """Descriptors of sockets that came with messages and were not taken yet."""
         self._exit_code = 0
         self._sends_heartbeats = False
 
@@ -51,7 +48,7 @@ class AgentConnection:
 
     def take_connection(self) -> socket.socket | None:
         """The connection that came with the present message, a `TakeConnection`."""
-        return socket.socket(fileno=self._descriptors.popleft()) if self._descriptors else None
+        return self._messages.take_connection()
 
     def start_heartbeats(self) -> None:
         """Start sending heartbeats. Before the agent's first message the process is only a spare, and sends none."""
@@ -73,9 +70,9 @@ class AgentConnection:
 
     def _read(self, handle: Callable[[AgentMessage], None]) -> None:
         try:
-            while (message := self._receive()) is not None:
-                handle(message)
-        except (OSError, ProtocolError):  # the agent died, or the peer is not an agent: exit either way
+            while True:
+                handle(AGENT_MESSAGES.decode(self._messages.recv_bytes()))
+        except (EOFError, OSError, ProtocolError):  # the agent died, or the peer is not an agent: exit either way
             pass
         os._exit(0)
 
@@ -91,28 +88,7 @@ class AgentConnection:
                 if not self._sends_heartbeats:
                     continue
                 message = self._progress.heartbeat()
-            body = RUNNER_MESSAGES.encode(message)
             try:
-                self._connection.sendall(struct.pack(">I", len(body)) + body)
+                self._messages.send_bytes(RUNNER_MESSAGES.encode(message))
             except OSError:
                 os._exit(0)  # the agent is gone
-
-    def _receive(self) -> AgentMessage | None:
-        header = self._receive_exactly(4)
-        if header is None:
-            return None
-        (size,) = struct.unpack(">I", header)
-        if size > MAX_MESSAGE_BYTES:
-            raise ProtocolError(f"an agent's message of {size} bytes", expected=f"at most {MAX_MESSAGE_BYTES}")
-        body = self._receive_exactly(size)
-        return None if body is None else AGENT_MESSAGES.decode(body)
-
-    def _receive_exactly(self, count: int) -> bytes | None:
-        data = bytearray()
-        while len(data) < count:
-            piece, descriptors, _, _ = socket.recv_fds(self._connection, count - len(data), _MOST_DESCRIPTORS)
-            self._descriptors.extend(descriptors)
-            if not piece:
-                return None
-            data += piece
-        return bytes(data)

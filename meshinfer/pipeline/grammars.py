@@ -17,13 +17,17 @@ import subprocess
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Protocol
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.models.filenames import FORMATS_USED
+from meshinfer.system.processes import (
+    MessageSocket,
+    kill_child,
+    start_child,
+)
 from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, GRAMMAR_ORDERS, Advance, Allowed, Follow, Forget
 from meshinfer.wire.records import MAX_RECORD_BYTES, UseGrammar
 
@@ -99,7 +103,7 @@ class GrammarProcess:
     """Implements `Grammars`.
 
     Args:
-        command: starts the process; `{fd}` stands for the number of its end of the pipe.
+        command: starts the process; `{fd}` stands for its end of the socket pair.
         report: called on another thread with each `GrammarPrepared`.
     """
 
@@ -113,7 +117,7 @@ class GrammarProcess:
         self._last_number = 0
         self._unsent: list[bytes] | None = None
         """Orders for a process that is starting; None while one runs, or none was needed yet."""
-        self._connection: Connection | None = None
+        self._connection: MessageSocket | None = None
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -190,12 +194,10 @@ class GrammarProcess:
     def _run(self) -> None:
         """Start the process and read its answers until it ends."""
         ended = "could not be started"
-        ours, theirs = Pipe()
         try:
-            with theirs:
-                fd = theirs.fileno()
-                command = [str(fd) if part == "{fd}" else part for part in self._command]
-                self._process = process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=(fd,))
+            # In the runner's session, whose share of the processor it uses.
+            process, (end,) = start_child(self._command, sockets=1, start_new_session=False)
+            self._process, ours = process, MessageSocket(end, MAX_RECORD_BYTES)
             ended = "has ended"
             try:
                 ours.recv_bytes()  # it is ready, and reads from now on: sending to it does not block
@@ -206,15 +208,14 @@ class GrammarProcess:
                 while True:
                     self._take(GRAMMAR_ANSWERS.decode(ours.recv_bytes(), MAX_RECORD_BYTES))
             finally:
-                process.kill()
-                process.wait()
+                kill_child(process)
+                ours.close()
         except (OSError, EOFError) as error:
             log.info("the process for grammars %s: %s", ended, error or type(error).__name__)
         finally:
-            ours.close()
             self._end(Refused(f"the process for grammars {ended}"))
 
-    def _next_unsent(self, connection: Connection) -> bytes | None:
+    def _next_unsent(self, connection: MessageSocket) -> bytes | None:
         """The next order that waited for the process. If there is none, orders go through `connection` from now on."""
         with self._changed:
             if self._unsent:

@@ -24,7 +24,10 @@ import psutil
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.system.processes import without_secrets
+from meshinfer.system.async_processes import (
+    start_child,
+    stop_child,
+)
 
 LOOK_SECONDS = 30.0
 """A laptop under load loses a percent in a minute or two."""
@@ -90,13 +93,8 @@ async def sleep_assertion() -> AsyncGenerator[None]:
     try:
         for command in inhibitors():
             try:
-                process = await trio.lowlevel.open_process(
-                    [*command, "cat"],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.DEVNULL,
-                    stderr=subprocess.DEVNULL,
-                    env=without_secrets(),
-                    start_new_session=True,  # after Ctrl-C, the agent still finishes its answers
+                process, _ = await start_child(
+                    [*command, "cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
                 )
             except OSError as error:
                 log.debug("%s cannot be started: %s", command[0], error)
@@ -104,19 +102,8 @@ async def sleep_assertion() -> AsyncGenerator[None]:
                 processes.append(process)
         yield
     finally:
-        with trio.CancelScope(shield=True):
-            for process in processes:
-                await _end(process)
-
-
-async def _end(process: trio.Process) -> None:
-    assert process.stdin is not None
-    await process.stdin.aclose()
-    with trio.move_on_after(_END_SECONDS):
-        await process.wait()
-    if process.returncode is None:  # it waits for a bus that does not answer
-        process.kill()
-        await process.wait()
+        for process in processes:
+            await stop_child(process, _END_SECONDS)  # it may wait for a bus that does not respond
 
 
 async def stay_awake(

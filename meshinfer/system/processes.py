@@ -1,12 +1,223 @@
-"""Child processes."""
+"""Child processes: how they start, communicate and end. `async_processes` is the same for trio, which runners never import.
+
+Every child starts with `start_child`:
+
+- A new interpreter is executed, not forked, because MLX does not survive a fork.
+- Its environment has no secrets (join code, API key, the hub's token), because other processes can read it.
+- It has its own session, so a Ctrl-C in the terminal reaches only the parent. The parent then ends its children in order,
+  and none looks as if it had crashed.
+
+There are two kinds of children:
+
+    a server   has a socket pair with its parent, for messages and passed connections (`MessageSocket`). It exits when the
+               pair closes, so also when the parent is killed.
+    a job      prints JSON, an object per line. The last one is its result, or its error (`error_line`). It can be run by hand.
+"""
 
 from __future__ import annotations
 
+import json
 import os
+import socket
+import struct
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
-SECRET_VARIABLES = frozenset({"MESHINFER_JOIN_CODE", "MESHINFER_API_KEY", "HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"})
+from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, ProtocolError
+from meshinfer.system.sockets import READABLE, Poller
+
+HUB_TOKEN_VARIABLES = frozenset({"HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"})
+SECRET_VARIABLES = frozenset({"MESHINFER_JOIN_CODE", "MESHINFER_API_KEY", *HUB_TOKEN_VARIABLES})
+SOCKET_ARGUMENT = "{fd}"
+"""Stands in a child's command for its ends of the socket pairs: one argument for each, which it gives to `parent_socket`."""
+LOOK_SECONDS = 0.2
+"""Interval of the callbacks of `wait_watched`: short enough for a smooth progress bar."""
+KILLED_SECONDS = 5.0
+"""How long to wait for a killed process. The kernel frees tens of gigabytes in 1 to 2 s. A process that hangs in the
+kernel (a dead disk, a driver) may never end."""
+MESSAGE_HEADER = struct.Struct(">I")
+"""The length of the message that follows."""
 
 
-def without_secrets() -> dict[str, str]:
-    """This process's environment without its secrets."""
-    return {name: value for name, value in os.environ.items() if name not in SECRET_VARIABLES}
+# --- start and end --------------------------------------------------------------------------------
+
+
+def module_command(module: str, *arguments: str) -> list[str]:
+    """The command that runs a Python module with this interpreter."""
+    # -P: do not import modules from the current directory, which may contain a file named mlx.py.
+    return [sys.executable, "-P", "-m", module, *arguments]
+
+
+def without_secrets(keep: Collection[str] = ()) -> dict[str, str]:
+    """This process's environment without its secrets, except for those named in `keep`."""
+    return {name: value for name, value in os.environ.items() if name not in SECRET_VARIABLES or name in keep}
+
+
+def child_options() -> dict[str, Any]:
+    """The default options of a child, for `subprocess.Popen` or trio."""
+    return {"stdin": subprocess.DEVNULL, "env": without_secrets(), "start_new_session": True}
+
+
+@contextmanager
+def prepare_child(
+    command: Sequence[str], sockets: int, options: dict[str, Any]
+) -> Generator[tuple[list[str], dict[str, Any], list[socket.socket]]]:
+    """The arguments and options with which to start a child inside this context, and the parent's ends of its sockets.
+
+    The child's ends are closed on exit; after an error, the parent's too.
+    """
+    with ExitStack() as child_ends, ExitStack() as on_error:
+        ours: list[socket.socket] = []
+        descriptors: list[int] = []
+        for _ in range(sockets):
+            parent_end, child_end = socket.socketpair()
+            ours.append(on_error.enter_context(parent_end))
+            descriptors.append(child_ends.enter_context(child_end).fileno())
+        arguments: list[str] = []
+        for argument in command:
+            arguments += map(str, descriptors) if sockets and argument == SOCKET_ARGUMENT else [argument]
+        yield arguments, {**child_options(), "pass_fds": descriptors, **options}, ours
+        on_error.pop_all()
+
+
+def start_child(
+    command: Sequence[str], *, sockets: int = 0, **options: Any
+) -> tuple[subprocess.Popen[bytes], list[socket.socket]]:
+    """Start a child with `sockets` socket pairs, and return it and our ends. `options` are those of `subprocess.Popen`.
+
+    Raises:
+        OSError: the process cannot be started.
+    """
+    with prepare_child(command, sockets, options) as (arguments, all_options, ours):
+        return subprocess.Popen[bytes](arguments, **all_options), ours
+
+
+def parent_socket(argument: int | str) -> socket.socket:
+    """In a child: its end of a socket pair, from the argument that replaced `SOCKET_ARGUMENT`."""
+    return socket.socket(fileno=int(argument))
+
+
+def kill_child(process: subprocess.Popen[Any]) -> None:
+    """Kill a child that still runs, and wait up to `KILLED_SECONDS` for its end."""
+    process.kill()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(KILLED_SECONDS)
+
+
+def wait_watched(
+    process: subprocess.Popen[Any], seconds: float, what: str, look: Callable[[], None], *, do: str
+) -> int:
+    """Wait for `process` and return its exit code. Calls `look` regularly; if that raises, the process is killed.
+
+    Raises:
+        DeadlineExceeded: the process took more than `seconds`. `what` and `do` are the job and the advice in its text.
+    """
+    deadline = time.monotonic() + seconds
+    try:
+        while True:
+            try:
+                return process.wait(LOOK_SECONDS)
+            except subprocess.TimeoutExpired:
+                look()
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(f"{what} took more than {seconds:.0f} s", do=do)
+    finally:
+        kill_child(process)
+
+
+# --- servers --------------------------------------------------------------------------------------
+
+
+def message_size(header: bytes, max_bytes: int) -> int:
+    """The size in a message's header. Raises ProtocolError if it exceeds `max_bytes`."""
+    (size,) = MESSAGE_HEADER.unpack(header)
+    if size > max_bytes:
+        raise ProtocolError(f"a message of {size} bytes from another process", expected=f"at most {max_bytes}")
+    return size
+
+
+class MessageSocket:
+    """One end of a socket pair that carries whole messages. One thread may receive while another sends.
+
+    The format and the names of the methods are those of `multiprocessing.connection.Connection`, which cannot pass a
+    connection with a message, and has no timeouts.
+    """
+
+    def __init__(self, end: socket.socket, max_bytes: int) -> None:
+        self._end = end
+        self._max_bytes = max_bytes
+        self._passed: deque[socket.socket] = deque()
+
+    def send_bytes(self, message: bytes, connection: socket.socket | None = None) -> None:
+        """Send a message, and with it a copy of `connection`. Raises OSError if the other process is gone.
+
+        Keep `connection` open until the other process has replied: macOS discards the data of a socket that only a
+        message refers to.
+        """
+        data = MESSAGE_HEADER.pack(len(message)) + message
+        sent = 0 if connection is None else socket.send_fds(self._end, [data], [connection.fileno()])
+        if sent < len(data):
+            self._end.sendall(memoryview(data)[sent:])
+
+    def recv_bytes(self) -> bytes:
+        """The next message.
+
+        Raises:
+            EOFError: the other process is gone.
+            OSError: the same, or the socket's timeout has passed.
+            ProtocolError: the message is too large.
+        """
+        return self._receive_exactly(message_size(self._receive_exactly(MESSAGE_HEADER.size), self._max_bytes))
+
+    def take_connection(self) -> socket.socket | None:
+        """The oldest connection that came with a message and was not taken yet."""
+        return self._passed.popleft() if self._passed else None
+
+    def poll(self, timeout_seconds: float = 0.0) -> bool:
+        """Whether a message, or the end of the stream, arrives within `timeout_seconds`."""
+        poller = Poller()
+        poller.register(self._end, READABLE)
+        return bool(poller.poll(1000 * timeout_seconds))
+
+    def close(self) -> None:
+        self._end.close()
+
+    def _receive_exactly(self, count: int) -> bytes:
+        pieces: list[bytes] = []
+        while count:
+            piece, descriptors, _, _ = socket.recv_fds(self._end, count, 1)
+            self._passed += [socket.socket(fileno=descriptor) for descriptor in descriptors]
+            if not piece:
+                raise EOFError("the other process has closed its socket")
+            pieces.append(piece)
+            count -= len(piece)
+        return b"".join(pieces)
+
+
+# --- jobs -----------------------------------------------------------------------------------------
+
+
+def error_line(error: MeshinferError) -> str:
+    """The last line of a job that has failed."""
+    return json.dumps({"error": {"code": error.code, "what": error.what, "expected": error.expected, "do": error.do}})
+
+
+def last_line(output: bytes) -> bytes:
+    """The result in a job's output. Libraries may have printed other lines before it."""
+    return output.strip().rpartition(b"\n")[2]
+
+
+def reported_error(line: bytes) -> MeshinferError | None:
+    """The error in a line of `error_line`; None for any other line."""
+    try:
+        error: Any = json.loads(line)["error"]
+        what = str(error["what"])
+    except (ValueError, KeyError, TypeError):
+        return None
+    kind = ERRORS_BY_CODE.get(str(error.get("code")), MeshinferError)
+    return kind(what, expected=str(error.get("expected", "")), do=str(error.get("do", "")))

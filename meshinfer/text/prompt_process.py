@@ -19,6 +19,9 @@ from typing import Any
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.threads import pause
+from meshinfer.system.processes import (
+    parent_socket,
+)
 from meshinfer.text.model import TextModel
 from meshinfer.text.tokenizer import vocabulary_difference
 
@@ -77,7 +80,7 @@ class _PromptServer:
 def main() -> None:
     orders = _PromptServer()
     for descriptor in sys.argv[1:]:
-        connection = socket.socket(fileno=int(descriptor))
+        connection = parent_socket(descriptor)
         threading.Thread(target=orders.serve, args=(connection,), name=f"orders {descriptor}").start()
     orders.wait_until_idle()
     os._exit(0)

@@ -10,11 +10,7 @@ from __future__ import annotations
 import logging
 import pickle
 import queue
-import socket
-import subprocess
-import sys
 import threading
-from contextlib import ExitStack
 from functools import lru_cache
 from io import BufferedRWPair
 from pathlib import Path
@@ -22,7 +18,11 @@ from typing import Any
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.long_text import STEP_CHARACTERS, pieces_of
-from meshinfer.models.engine_process import engine_options
+from meshinfer.system.processes import (
+    SOCKET_ARGUMENT,
+    module_command,
+    start_child,
+)
 from meshinfer.text.files import tokenizer_time
 from meshinfer.text.interface import TextSide
 
@@ -62,18 +62,14 @@ class PromptProcess:
     def __init__(self) -> None:
         """Start it. Raises MeshinferError if the system refuses."""
         self._free: queue.SimpleQueue[BufferedRWPair] = queue.SimpleQueue()
-        with ExitStack() as started:
-            descriptors: list[int] = []
-            for _ in range(_CONNECTIONS):
-                ours, theirs = map(started.enter_context, socket.socketpair())
-                self._free.put(ours.makefile("rwb"))
-                descriptors.append(theirs.fileno())
-            # -P: do not import modules from the current directory.
-            command = [sys.executable, "-P", "-m", "meshinfer.text.prompt_process", *map(str, descriptors)]
-            try:
-                self._process = subprocess.Popen(command, pass_fds=descriptors, **engine_options())
-            except OSError as error:
-                raise MeshinferError(f"no process can be started to tokenise prompts: {error}") from error
+        command = module_command("meshinfer.text.prompt_process", SOCKET_ARGUMENT)
+        try:
+            self._process, connections = start_child(command, sockets=_CONNECTIONS)
+        except OSError as error:
+            raise MeshinferError(f"no process can be started to tokenise prompts: {error}") from error
+        for connection in connections:
+            with connection:  # it stays open as long as its file
+                self._free.put(connection.makefile("rwb"))
         threading.Thread(target=self._process.wait, name="end of a prompt process", daemon=True).start()
 
     @property

@@ -10,8 +10,8 @@ import psutil
 import pytest
 import trio
 
-from meshinfer.models.engine_process import engine_options, run_engine
-from meshinfer.system.processes import SECRET_VARIABLES
+from meshinfer.models.engine_jobs import run_engine
+from meshinfer.system.processes import SECRET_VARIABLES, child_options
 
 TELL = "import json, os; print(json.dumps([os.getsid(0) == os.getpid(), sorted(os.environ)]))"
 
@@ -19,7 +19,7 @@ TELL = "import json, os; print(json.dumps([os.getsid(0) == os.getpid(), sorted(o
 def test_a_session_of_its_own_and_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (*SECRET_VARIABLES, "MESHINFER_BLAS"):
         monkeypatch.setenv(name, "x")
-    told = subprocess.check_output([sys.executable, "-c", TELL], **engine_options())
+    told = subprocess.check_output([sys.executable, "-c", TELL], **child_options())
     leads_its_session, variables = json.loads(told)
     assert leads_its_session
     assert "MESHINFER_BLAS" in variables, "settings reach it"

@@ -10,7 +10,7 @@ import pytest
 
 from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.models.progress import Stopped
-from meshinfer.models.watched_process import wait_watched
+from meshinfer.system.processes import wait_watched
 
 
 def python(code: str) -> subprocess.Popen[bytes]:

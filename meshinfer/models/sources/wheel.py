@@ -37,9 +37,8 @@ from meshinfer.models.download import download, one_line, open_client, without_l
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import PartialModel
-from meshinfer.models.watched_process import wait_watched
 from meshinfer.system.files import sizes_below
-from meshinfer.system.processes import without_secrets
+from meshinfer.system.processes import wait_watched, without_secrets
 
 WHEEL_DIR_VARIABLE = "MESHINFER_WHEEL_DIR"
 

@@ -26,7 +26,7 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
-from meshinfer.models.engine_process import engine_command, run_engine
+from meshinfer.models.engine_jobs import engine_command, run_engine
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.serving.machine.usable_memory import offered_bytes
 from meshinfer.system.cpu import usable_cores
@@ -34,6 +34,9 @@ from meshinfer.system.files import write_atomically
 from meshinfer.system.host import is_macos
 from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.system.nvidia import mlx_library, own_gpu
+from meshinfer.system.processes import (
+    last_line,
+)
 
 log = logging.getLogger(__name__)
 
@@ -213,7 +216,7 @@ async def _ask_engine() -> EngineFacts:
             do="reinstall meshinfer in a fresh environment",
         )
     try:
-        return _facts_from(json.loads(output.rpartition("\n")[2]))
+        return _facts_from(json.loads(last_line(done.stdout)))
     except (ValueError, KeyError, TypeError) as error:
         raise MeshinferError(f"the engine gave no usable answer ({error})", do=_TRY_AGAIN) from error
 

@@ -15,7 +15,6 @@ import os
 import pickle
 import secrets
 import subprocess
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -30,6 +29,14 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.system import nvidia
+from meshinfer.system.async_processes import (
+    kill_child,
+    read_lines,
+    start_child,
+)
+from meshinfer.system.processes import (
+    module_command,
+)
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
@@ -182,13 +189,12 @@ async def wait_for_nodes(count: int, main_node_id: NodeId, topology: Callable[[]
 
 
 async def _run(name: str, order: bytes, environment: dict[str, str], leaving: trio.Event) -> int | None:
-    process = await trio.lowlevel.open_process(
-        [sys.executable, "-P", "-m", "meshinfer.agent"],
+    process, _ = await start_child(
+        module_command("meshinfer.agent"),
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         env=environment,
-        start_new_session=True,  # Ctrl-C reaches only the main node
     )
     stdin, stderr = process.stdin, process.stderr
     assert stdin is not None
@@ -208,20 +214,15 @@ async def _run(name: str, order: bytes, environment: dict[str, str], leaving: tr
     async with trio.open_nursery() as nursery, stderr:
         nursery.start_soon(ask_to_leave)
         with waiting:
-            await _pass_log_on(name, stderr)
+            await read_lines(stderr, lambda line: _relay_log(name, line))
             await process.wait()
-        if process.returncode is None:
-            process.kill()
+        await kill_child(process)
         nursery.cancel_scope.cancel()
     return process.returncode
 
 
-async def _pass_log_on(name: str, stderr: trio.abc.ReceiveStream) -> None:
-    """Log the lines of a further node, which begin with their level. Others, such as those of a crash, are warnings."""
-    rest = b""
-    async for data in stderr:
-        *lines, rest = (rest + data).split(b"\n")
-        for line in (each.decode(errors="replace") for each in lines):
-            level, _, text = line.partition(" ")
-            known = logging.getLevelNamesMapping().get(level)
-            log.log(known or logging.WARNING, "%s: %s", name, text if known else line)
+def _relay_log(name: str, line: str) -> None:
+    """Log a line of a further node, which begins with its level. Other lines, such as those of a crash, are warnings."""
+    level, _, text = line.partition(" ")
+    known = logging.getLevelNamesMapping().get(level)
+    log.log(known or logging.WARNING, "%s: %s", name, text if known else line)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import importlib.metadata
-import json
 import os
 import platform
 import subprocess
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,10 +15,14 @@ import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.base.ids import digest_hex
-from meshinfer.models.engine_process import run_engine
+from meshinfer.models.engine_jobs import run_engine
 from meshinfer.system.cpu import cpu_info, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
+from meshinfer.system.processes import (
+    last_line,
+    reported_error,
+)
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -100,13 +104,11 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
 
 
 def _answer(done: subprocess.CompletedProcess[bytes]) -> SpeedReport:
-    line = done.stdout.strip().rpartition(b"\n")[2]
-    try:
-        if done.returncode == 0:
+    line = last_line(done.stdout)
+    if done.returncode == 0:
+        with suppress(ValueError, msgspec.DecodeError):
             return msgspec.json.decode(line, type=SpeedReport)
-        raise MeshinferError(str(json.loads(line)["error"]["what"]))
-    except (msgspec.DecodeError, ValueError, KeyError, TypeError) as error:
-        errors = done.stderr.decode(errors="replace").strip()[-300:]
-        raise MeshinferError(
-            f"a speed probe ended with code {done.returncode}: {errors or 'it printed nothing'}"
-        ) from error
+    elif error := reported_error(line):
+        raise MeshinferError(error.what)
+    errors = done.stderr.decode(errors="replace").strip()[-300:]
+    raise MeshinferError(f"a speed probe ended with code {done.returncode}: {errors or 'it printed nothing'}")

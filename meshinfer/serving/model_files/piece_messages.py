@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import struct
 from dataclasses import dataclass
 
 from meshinfer.base.ids import NodeId
@@ -12,8 +10,6 @@ from meshinfer.serving.model_files.piece_files import PieceFiles
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.messages import ChannelOffer, Done
 from meshinfer.wire.runner_control import TakeConnection
-
-_SIZE = struct.Struct(">I")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,27 +87,3 @@ class Failure:
 
 REQUESTS = Registry(Begin, OfferFiles, TakeConnection, StartDownload, LookAtDownload, StopDownload)
 ANSWERS = Registry(ChannelOffer, DownloadReport, Done, Failure)
-
-
-def send(agent: socket.socket, message: bytes, connection: socket.socket | None = None) -> None:
-    size = _SIZE.pack(len(message))
-    if connection is None:
-        agent.sendall(size)
-    else:
-        socket.send_fds(agent, [size], [connection.fileno()])
-    agent.sendall(message)
-
-
-def receive(agent: socket.socket) -> tuple[bytes | None, socket.socket | None]:
-    """The next message, and the connection that came with it. None when the other end is gone."""
-    size, descriptors, _, _ = socket.recv_fds(agent, _SIZE.size, 1)
-    connection = socket.socket(fileno=descriptors[0]) if descriptors else None
-    if len(size) < _SIZE.size:
-        return None, connection
-    data = bytearray(_SIZE.unpack(size)[0])
-    rest = memoryview(data)
-    while rest:
-        if not (received := agent.recv_into(rest)):
-            return None, connection
-        rest = rest[received:]
-    return bytes(data), connection

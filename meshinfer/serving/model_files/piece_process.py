@@ -17,7 +17,6 @@ import contextlib
 import logging
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 from collections.abc import Sequence
@@ -42,10 +41,15 @@ from meshinfer.serving.model_files.piece_messages import (
     OfferFiles,
     StartDownload,
     StopDownload,
-    receive,
-    send,
 )
 from meshinfer.system.priority import set_session_nice
+from meshinfer.system.processes import (
+    SOCKET_ARGUMENT,
+    MessageSocket,
+    kill_child,
+    module_command,
+    start_child,
+)
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.runner_control import TakeConnection
 
@@ -69,7 +73,7 @@ class PieceProcess(PieceTransfers):
         self._calling = threading.Lock()
         """Guards everything below."""
         self._process: subprocess.Popen[bytes] | None = None
-        self._connection: socket.socket | None = None
+        self._connection: MessageSocket | None = None
         self._wanted_nice = self._nice = 0
 
     @property
@@ -124,11 +128,11 @@ class PieceProcess(PieceTransfers):
         with self._calling:
             try:
                 answer = self._exchange(request, connection)
-            except OSError:  # it had nothing to do for a while and ended just now, or was killed
+            except (EOFError, OSError):  # it had nothing to do for a while and ended just now, or was killed
                 self._end()
                 try:
                     answer = self._exchange(request, connection)
-                except OSError as error:
+                except (EOFError, OSError) as error:
                     self._end()
                     raise PeerLost(f"the process that transfers model files ended ({error})") from error
         if isinstance(answer, Failure):
@@ -139,29 +143,20 @@ class PieceProcess(PieceTransfers):
         if self._connection is None:
             self._connection = self._start()
             self._exchange(self._begin, None)
-        send(self._connection, REQUESTS.encode(request), connection)
-        answer, _ = receive(self._connection)
-        if answer is None:
-            raise BrokenPipeError("it closed its connection")
-        return ANSWERS.decode(answer, MAX_INDEX_BYTES)
+        self._connection.send_bytes(REQUESTS.encode(request), connection)
+        return ANSWERS.decode(self._connection.recv_bytes(), MAX_INDEX_BYTES)
 
-    def _start(self) -> socket.socket:
-        from meshinfer.models.engine_process import engine_options  # noqa: PLC0415 - the process starts without trio
-
-        ours, theirs = socket.socketpair()
+    def _start(self) -> MessageSocket:
+        self._process, (ours,) = start_child(
+            module_command("meshinfer.serving.model_files.piece_worker", SOCKET_ARGUMENT),
+            sockets=1,
+            stdout=subprocess.DEVNULL,
+            cwd=tempfile.gettempdir(),
+        )
         ours.settimeout(ANSWER_SECONDS)
-        with theirs:
-            self._process = subprocess.Popen[bytes](
-                # -P: do not import modules from the current directory.
-                [sys.executable, "-P", "-m", "meshinfer.serving.model_files.piece_worker", str(theirs.fileno())],
-                pass_fds=(theirs.fileno(),),
-                stdout=subprocess.DEVNULL,
-                cwd=tempfile.gettempdir(),
-                **engine_options(),
-            )
         self._nice = 0
         self._set_priority()
-        return ours
+        return MessageSocket(ours, MAX_INDEX_BYTES)
 
     def _set_priority(self) -> None:
         """Give the process the wanted priority. It has a session of its own, so nothing else is affected."""
@@ -174,8 +169,7 @@ class PieceProcess(PieceTransfers):
             self._connection.close()
             self._connection = None
         if self._process is not None:
-            self._process.kill()
-            self._process.wait()
+            kill_child(self._process)
             self._process = None
 
 

@@ -22,10 +22,12 @@ from meshinfer.serving.model_files.piece_messages import (
     OfferFiles,
     StartDownload,
     StopDownload,
-    receive,
-    send,
 )
 from meshinfer.system.priority import lower_priority, take_short_slices
+from meshinfer.system.processes import (
+    MessageSocket,
+    parent_socket,
+)
 from meshinfer.transport.certificates import Certificate
 from meshinfer.wire.messages import Done
 from meshinfer.wire.runner_control import TakeConnection
@@ -93,20 +95,21 @@ class _Worker:
 
 
 def main(descriptor: int) -> None:
-    agent = socket.socket(fileno=descriptor)
-    agent.settimeout(IDLE_SECONDS)
+    end = parent_socket(descriptor)
+    end.settimeout(IDLE_SECONDS)
+    agent = MessageSocket(end, MAX_INDEX_BYTES)
     # For systems without priorities of sessions.
     lower_priority(10)
     take_short_slices()
     worker: _Worker | None = None
     while True:
         try:
-            data, connection = receive(agent)
+            data = agent.recv_bytes()
         except TimeoutError:
             if worker is not None and worker.is_busy:
                 continue
             break
-        if data is None:
+        except EOFError:
             break
         request = REQUESTS.decode(data, MAX_INDEX_BYTES)
         answer: Any = Done()
@@ -114,10 +117,10 @@ def main(descriptor: int) -> None:
             worker = _Worker(request)
         elif worker is not None:
             try:
-                answer = worker.answer(request, connection)
+                answer = worker.answer(request, agent.take_connection())
             except MeshinferError as error:
                 answer = Failure(error.code, error.what, error.expected, error.do)
-        send(agent, ANSWERS.encode(answer))
+        agent.send_bytes(ANSWERS.encode(answer))
     os._exit(0)  # without waiting for threads
 
 

@@ -1,6 +1,6 @@
 """A runner process and its control channel.
 
-Each seat has a process of its own (`models.engine_process`), so that its end frees all its memory and a crash takes
+Each seat has a process of its own (`system.processes`), so that its end frees all its memory and a crash takes
 nothing else with it. Agent and runner talk over a socket pair; if either dies, the other sees the pair close. `serving.seats.runners` decides what follows.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-import struct
 import subprocess
 import tempfile
 from collections import deque
@@ -19,7 +18,18 @@ from typing import Protocol
 import trio
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.models.engine_process import engine_command, engine_options
+from meshinfer.models.engine_jobs import engine_command
+from meshinfer.system.async_processes import (
+    kill_child,
+    read_lines,
+    receive_message,
+    send_message,
+    start_child,
+)
+from meshinfer.system.processes import (
+    KILLED_SECONDS,
+    SOCKET_ARGUMENT,
+)
 from meshinfer.system.signals import killed_by
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import (
@@ -37,9 +47,6 @@ log = logging.getLogger(__name__)
 
 STOP_GRACE_SECONDS = 1.0
 """From the request to stop until the kill. A runner has nothing to save, and its memory is needed for the next seat."""
-KILLED_SECONDS = 5.0
-"""How long to wait for a killed process. The kernel frees tens of gigabytes in 1 to 2 s. A process that hangs in the
-kernel (a dead disk, a driver) may never end, and the other seats must not wait for it."""
 STDERR_LINES = 40
 """The last lines of a runner's standard error, kept for the log and the error message if it crashes."""
 
@@ -111,19 +118,14 @@ class RunnerProcess:
 
     @classmethod
     async def start(cls) -> RunnerProcess:
-        ours, theirs = socket.socketpair()
-        with theirs, contextlib.ExitStack() as unless_it_starts:
-            unless_it_starts.enter_context(ours)
-            process = await trio.lowlevel.open_process(
-                engine_command("seat", "--fd", str(theirs.fileno())),
-                pass_fds=(theirs.fileno(),),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-                cwd=tempfile.gettempdir(),
-                **engine_options(),
-            )
-            unless_it_starts.pop_all()
-        return cls(process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)))
+        process, (stream,) = await start_child(
+            engine_command("seat", "--fd", SOCKET_ARGUMENT),
+            sockets=1,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            cwd=tempfile.gettempdir(),
+        )
+        return cls(process, stream)
 
     @property
     def pid(self) -> int:
@@ -148,31 +150,28 @@ class RunnerProcess:
     async def send(self, message: AgentMessage) -> None:
         body = AGENT_MESSAGES.encode(message)
         async with self._send_lock:
-            await self._stream.send_all(struct.pack(">I", len(body)) + body)
+            await send_message(self._stream, body)
 
     async def take_over(self, connection: socket.socket) -> None:
-        body = AGENT_MESSAGES.encode(TakeConnection())
-        data = struct.pack(">I", len(body)) + body
         taken = trio.Event()
         with connection:
-            descriptor = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", connection.fileno()))]
             async with self._send_lock:
                 self._passed.append(taken)  # first: the acknowledgement can be read before this task continues
                 try:
-                    sent = await self._stream.socket.sendmsg([data], descriptor)
+                    await send_message(self._stream, AGENT_MESSAGES.encode(TakeConnection()), connection)
                 except BaseException:
                     with contextlib.suppress(ValueError):  # `stop` has removed it
                         self._passed.remove(taken)
                     raise
-                await self._stream.send_all(data[sent:])
-            # macOS takes a socket that only a message refers to for garbage, and discards what it receives.
+            # macOS garbage-collects a socket that only a message refers to, and discards what it receives.
             await taken.wait()
 
     async def listen(self, heard: Callable[[RunnerMessage], Awaitable[None]]) -> str:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._collect_stderr)
+            nursery.start_soon(read_lines, self._process.stderr, self._keep_error)
             try:
-                while (message := await self._receive()) is not None:
+                while (body := await receive_message(self._stream, MAX_MESSAGE_BYTES)) is not None:
+                    message = RUNNER_MESSAGES.decode(body)
                     if isinstance(message, ConnectionTaken):
                         if self._passed:
                             self._passed.popleft().set()
@@ -201,9 +200,7 @@ class RunnerProcess:
                     await self._process.wait()
             if self._process.returncode is None:
                 self._was_killed = True
-                self._process.kill()
-                with trio.move_on_after(KILLED_SECONDS):
-                    await self._process.wait()
+                await kill_child(self._process)
             if self._process.returncode is None:
                 log.error(
                     "runner process %d was killed and has not ended within %.0f s: it hangs in the kernel and still "
@@ -216,34 +213,8 @@ class RunnerProcess:
             while self._passed:
                 self._passed.popleft().set()
 
-    async def _receive(self) -> RunnerMessage | None:
-        header = await self._receive_exactly(4)
-        if header is None:
-            return None
-        (size,) = struct.unpack(">I", header)
-        if size > MAX_MESSAGE_BYTES:
-            raise ProtocolError(f"a runner's message of {size} bytes", expected=f"at most {MAX_MESSAGE_BYTES}")
-        body = await self._receive_exactly(size)
-        return None if body is None else RUNNER_MESSAGES.decode(body)
-
-    async def _receive_exactly(self, size: int) -> bytes | None:
-        data = bytearray()
-        while len(data) < size:
-            piece = await self._stream.receive_some(size - len(data))
-            if not piece:
-                return None
-            data += piece
-        return bytes(data)
-
-    async def _collect_stderr(self) -> None:
-        if self._process.stderr is None:
-            return
-        rest = b""
-        with contextlib.suppress(trio.ClosedResourceError, trio.BrokenResourceError):
-            async for piece in self._process.stderr:
-                *lines, rest = (rest + piece).split(b"\n")
-                self._last_errors.extend(line.decode(errors="replace")[:500] for line in lines)
-                rest = rest[-4096:]
+    def _keep_error(self, line: str) -> None:
+        self._last_errors.append(line[:500])
 
     def _exit_reason(self) -> str:
         code = self._process.returncode

@@ -13,12 +13,14 @@ import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from pathlib import Path
 
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 
 from meshinfer.models.filenames import FORMATS_USED
+from meshinfer.system.processes import (
+    MessageSocket,
+)
 from meshinfer.text.grammar.compiler import limits, with_deep_stack
 from meshinfer.text.model import TextModel
 from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, GRAMMAR_ORDERS, Advance, Allowed, Follow, Forget, Unfit
@@ -64,7 +66,7 @@ def vocabulary_of(model: TextModel, size: int) -> LLTokenizer:
 class GrammarFollower:
     """Answers the runner's orders. `send` may be called on another thread."""
 
-    def __init__(self, vocabulary: LLTokenizer, connection: Connection) -> None:
+    def __init__(self, vocabulary: LLTokenizer, connection: MessageSocket) -> None:
         self._vocabulary = vocabulary
         self._connection = connection
         self._lock = threading.Lock()
@@ -139,7 +141,7 @@ class _Answer:
         return Allowed(self._number, self._index, bytes(bits))
 
 
-def follow_grammars(connection: Connection, directory: Path, vocabulary_size: int) -> None:
+def follow_grammars(connection: MessageSocket, directory: Path, vocabulary_size: int) -> None:
     """Serve the runner at the other end of `connection` until it is gone, or has had no grammar for a while."""
     follower = GrammarFollower(vocabulary_of(TextModel.load(directory), vocabulary_size), connection)
     connection.send_bytes(b"ready")

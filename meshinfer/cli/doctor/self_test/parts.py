@@ -51,7 +51,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_speed,
     judge_tokens,
 )
-from meshinfer.models.engine_process import engine_command
+from meshinfer.models.engine_jobs import engine_command
 from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.system.cpu import usable_cores

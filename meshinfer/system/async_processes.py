@@ -1,0 +1,103 @@
+"""Child processes for a parent that runs on trio. `processes` describes how children start and communicate."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import subprocess
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from meshinfer.system.processes import KILLED_SECONDS, MESSAGE_HEADER, child_options, message_size, prepare_child
+
+_MAX_LINE_BYTES = 64 * 1024
+"""The start of a longer line is dropped, so that a child which never ends its line cannot fill the parent's memory."""
+
+
+async def start_child(
+    command: Sequence[str], *, sockets: int = 0, **options: Any
+) -> tuple[trio.Process, list[trio.SocketStream]]:
+    """As `processes.start_child`."""
+    with prepare_child(command, sockets, options) as (arguments, all_options, ours):
+        process = await trio.lowlevel.open_process(arguments, **all_options)
+    return process, [trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in ours]
+
+
+async def kill_child(process: trio.Process) -> None:
+    """Kill a child that still runs, and wait up to `KILLED_SECONDS` for its end. Cannot be cancelled."""
+    if process.returncode is None:
+        process.kill()
+        with trio.CancelScope(deadline=trio.current_time() + KILLED_SECONDS, shield=True):
+            await process.wait()
+
+
+async def stop_child(process: trio.Process, grace_seconds: float) -> None:
+    """Close a child's standard input, which asks it to exit, and kill it after `grace_seconds`. Cannot be cancelled."""
+    with trio.CancelScope(deadline=trio.current_time() + grace_seconds, shield=True):
+        if process.stdin is not None:
+            await process.stdin.aclose()
+        await process.wait()
+    await kill_child(process)
+
+
+async def run_job(command: Sequence[str], seconds: float) -> subprocess.CompletedProcess[bytes] | None:
+    """Run a child and return its output, whatever its exit code. It is killed on cancellation, and after `seconds`: None.
+
+    Raises:
+        OSError: the process cannot be started.
+    """
+    with trio.move_on_after(seconds):
+        return await trio.run_process(
+            command, capture_stdout=True, capture_stderr=True, check=False, deliver_cancel=kill_child, **child_options()
+        )
+    return None
+
+
+async def read_lines(pipe: trio.abc.ReceiveStream | None, handle: Callable[[str], None]) -> None:
+    """Call `handle` with each line of a child's output until the pipe closes."""
+    if pipe is None:
+        return
+    rest = b""
+    with suppress(trio.ClosedResourceError, trio.BrokenResourceError):
+        async for data in pipe:
+            *lines, rest = (rest[-_MAX_LINE_BYTES:] + data).split(b"\n")
+            for line in lines:
+                handle(line.decode(errors="replace"))
+    if rest:
+        handle(rest.decode(errors="replace"))
+
+
+async def wait_for_end_of_stdin() -> None:
+    """In a child: return when the parent has closed standard input, or has ended."""
+    async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
+        async for _ in stdin:
+            pass
+
+
+async def send_message(stream: trio.SocketStream, message: bytes, connection: socket.socket | None = None) -> None:
+    """As `MessageSocket.send_bytes`, for one task at a time. Raises trio's errors of a broken or closed stream."""
+    data, sent = MESSAGE_HEADER.pack(len(message)) + message, 0
+    if connection is not None:
+        descriptor = (socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", connection.fileno()))
+        sent = await stream.socket.sendmsg([data], [descriptor])
+    if sent < len(data):
+        await stream.send_all(data[sent:])
+
+
+async def receive_message(stream: trio.SocketStream, max_bytes: int) -> bytes | None:
+    """The next message; None when the other process is gone. Raises ProtocolError if it is too large."""
+    header = await _receive_exactly(stream, MESSAGE_HEADER.size)
+    return None if header is None else await _receive_exactly(stream, message_size(header, max_bytes))
+
+
+async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes | None:
+    data = bytearray()
+    while len(data) < size:
+        if not (piece := await stream.receive_some(size - len(data))):
+            return None
+        data += piece
+    return bytes(data)

@@ -1,0 +1,151 @@
+"""`system.processes` and `system.async_processes`: starting a child, messages, passed connections, and its end."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+import psutil
+import pytest
+import trio.testing
+
+from meshinfer.base.errors import NoRoom, ProtocolError
+from meshinfer.renamed import resolve
+from meshinfer.system import async_processes
+from meshinfer.system.processes import (
+    SOCKET_ARGUMENT,
+    MessageSocket,
+    error_line,
+    last_line,
+    reported_error,
+    start_child,
+    without_secrets,
+)
+
+LIMIT = 2**24
+LARGE = bytes(range(256)) * 8192
+"""More than a socket's buffer holds."""
+ECHO = f"""
+import sys
+from meshinfer.system.processes import MessageSocket, parent_socket
+assert "trio" not in sys.modules
+parent = MessageSocket(parent_socket(sys.argv[-1]), {LIMIT})
+try:
+    while True:
+        message = parent.recv_bytes()
+        if connection := parent.take_connection():
+            connection.sendall(b"from the child")
+        parent.send_bytes(message)
+except EOFError:
+    sys.exit(len(sys.argv) - 1)
+"""
+ECHO_COMMAND = [sys.executable, "-c", ECHO, SOCKET_ARGUMENT]
+
+Pair = tuple[socket.socket, socket.socket]
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    one, other = socket.socketpair()
+    with one, other:
+        yield one, other
+
+
+def test_a_child_gets_messages_and_connections_and_exits_with_its_socket(pair: Pair) -> None:
+    process, (unused, end) = start_child(ECHO_COMMAND, sockets=2)
+    with unused, end:
+        child = MessageSocket(end, LIMIT)
+        for message, connection in ((b"", None), (LARGE, pair[0]), (b"last", None)):
+            child.send_bytes(message, connection)
+            assert child.recv_bytes() == message
+        assert not child.poll()
+    assert pair[1].recv(100) == b"from the child"
+    assert process.wait() == 2, "one argument for each socket"
+
+
+async def test_a_parent_on_trio_speaks_the_same_protocol(pair: Pair) -> None:
+    process, (stream,) = await async_processes.start_child(ECHO_COMMAND, sockets=1)
+    async with stream:
+        for message, connection in ((b"", None), (LARGE, pair[0])):
+            await async_processes.send_message(stream, message, connection)
+            assert await async_processes.receive_message(stream, LIMIT) == message
+        await async_processes.kill_child(process)
+        assert await async_processes.receive_message(stream, LIMIT) is None
+    assert pair[1].recv(100) == b"from the child"
+
+
+def test_a_failed_start_leaves_no_socket_open(tmp_path: Path) -> None:
+    before = psutil.Process().num_fds()
+    with pytest.raises(FileNotFoundError) as kept:
+        start_child([str(tmp_path / "missing"), SOCKET_ARGUMENT], sockets=2)
+    assert psutil.Process().num_fds() <= before, kept
+
+
+def test_a_message_over_the_limit_is_refused(pair: Pair) -> None:
+    MessageSocket(pair[0], LIMIT).send_bytes(b"12345")
+    with pytest.raises(ProtocolError, match="5 bytes"):
+        MessageSocket(pair[1], 4).recv_bytes()
+
+
+def test_half_a_message_counts_as_the_end(pair: Pair) -> None:
+    pair[0].sendall(b"\0\0\0\x0512")
+    pair[0].close()
+    with pytest.raises(EOFError):
+        MessageSocket(pair[1], LIMIT).recv_bytes()
+
+
+def test_the_format_is_that_of_multiprocessing(pair: Pair) -> None:
+    with Connection(pair[0].detach()) as other:
+        MessageSocket(pair[1], LIMIT).send_bytes(b"hello")
+        assert other.recv_bytes() == b"hello"
+
+
+def test_the_retired_functions_of_the_piece_process_work(pair: Pair) -> None:
+    send, receive = (resolve("serving.model_files.piece_messages", name) for name in ("send", "receive"))
+    send(pair[0], b"hello")
+    pair[0].close()
+    assert [receive(pair[1]), receive(pair[1])] == [(b"hello", None), (None, None)]
+
+
+@pytest.mark.parametrize(
+    ("code", "grace_seconds", "exit_code"), [("sys.stdin.read()", 60, 0), ("time.sleep(600)", 0, -9)]
+)
+async def test_a_child_is_killed_only_if_it_does_not_stop(code: str, grace_seconds: float, exit_code: int) -> None:
+    command = [sys.executable, "-S", "-c", f"import sys, time; {code}"]
+    process, _ = await async_processes.start_child(command, stdin=subprocess.PIPE)
+    with trio.CancelScope() as scope:
+        scope.cancel()
+        await async_processes.stop_child(process, grace_seconds)
+    assert process.returncode == exit_code
+
+
+async def test_lines_are_joined_and_the_last_needs_no_line_end() -> None:
+    sending, receiving = trio.testing.memory_stream_one_way_pair()
+    lines: list[str] = []
+    async with trio.open_nursery() as nursery, sending:
+        nursery.start_soon(async_processes.read_lines, receiving, lines.append)
+        for piece in (b"one\nt", b"wo\n\xff"):
+            await sending.send_all(piece)
+            await trio.testing.wait_all_tasks_blocked()
+    assert lines == ["one", "two", "\ufffd"]
+
+
+def test_the_error_of_a_job_keeps_its_class_and_text() -> None:
+    error = NoRoom("too large", expected="less", do="free memory")
+    restored = reported_error(last_line(f"a library's warning\n{error_line(error)}\n".encode()))
+    assert (type(restored), str(restored)) == (NoRoom, str(error))
+
+
+@pytest.mark.parametrize("line", [b"", b"half a li", b"[]", b'{"runs": true}', b'{"error": "text"}', b"\xff"])
+def test_other_lines_are_no_errors(line: bytes) -> None:
+    assert reported_error(line) is None
+
+
+def test_only_the_named_secrets_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_TOKEN", "x")
+    monkeypatch.setenv("MESHINFER_API_KEY", "x")
+    assert without_secrets(keep={"HF_TOKEN"}).keys() - without_secrets().keys() == {"HF_TOKEN"}
