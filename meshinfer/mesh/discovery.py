@@ -8,7 +8,7 @@ differ from its defaults:
   cannot occur, and probing would take 1.3 s of the 2 s within which agents should find each other (measured on loopback
   and on a bare veth: 1.3 to 1.5 s with probing, 0.5 s without).
 - An explicit list of interfaces: exactly the hosts at which the transport can be dialled. This needs neither a default
-  route nor a name server, and leaves out container bridges. The list is checked every few seconds; `discovery_schedule`
+  route nor a name server, and leaves out container bridges. The list is checked every few seconds; `DiscoverySchedule`
   decides when a new responder starts and when the present one repeats itself.
 
 Records are unauthenticated. They are validated, bounded, and used only as hints for dialling; the handshake proves
@@ -23,17 +23,66 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Literal
 
 import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import is_node_id, worth_dialling
-from meshinfer.mesh.discovery_schedule import DiscoverySchedule
 from meshinfer.mesh.responder import Announced, Responder, can_be_used, why_unheard
 from meshinfer.system.power import suspended_seconds
 
 log = logging.getLogger(__name__)
+
+ALONE_SECONDS = 15.0
+"""Two attempts within 30 s, since Wi-Fi does not repeat lost multicast packets."""
+IN_COMPANY_SECONDS = 300.0
+"""Finds another part of the mesh that has come to this network."""
+SUSPENDED_SECONDS = 2.0
+"""A shorter suspension loses no announcement: they are sent three times within a second, and questions follow."""
+
+Action = Literal["open", "repeat"]
+
+
+class DiscoverySchedule:
+    """Decides when discovery starts again and when it repeats itself. Pure.
+
+    zeroconf announces a service in the first second only, and asks for others in the first 14 s and then after an hour. It would
+    not find a machine that is suspended meanwhile, or joins the network later with an unchanged address. So discovery
+
+        opens     with the first addresses, after each change of them, after a suspension and after an error
+        repeats   its announcement and its question every 15 s while this node is alone, and every 5 minutes in company
+
+    `now` is in seconds on any monotonic clock.
+    """
+
+    def __init__(self) -> None:
+        self._addresses: tuple[str, ...] | None = None
+        self._suspended_seconds = 0.0
+        self._spoken_at = 0.0
+        self._failed = False
+
+    def next(
+        self, addresses: tuple[str, ...], suspended_seconds: float, now: float, *, is_alone: bool
+    ) -> Action | None:
+        """What to do now. `suspended_seconds` is the machine's total since it started."""
+        was_suspended = suspended_seconds - self._suspended_seconds >= SUSPENDED_SECONDS
+        interval = ALONE_SECONDS if is_alone else IN_COMPANY_SECONDS
+        action: Action | None = None
+        if addresses != self._addresses or was_suspended or self._failed:
+            action = "open"
+        elif now - self._spoken_at >= interval:
+            action = "repeat"
+        self._addresses, self._suspended_seconds, self._failed = addresses, suspended_seconds, False
+        if action:
+            self._spoken_at = now
+        return action
+
+    def failed(self) -> None:
+        """The last action did not succeed: open again at the next opportunity."""
+        self._failed = True
+
 
 RECHECK_SECONDS = 5.0
 """Interval of the check for changed interfaces. Listing them takes 0.1 ms."""

@@ -1,7 +1,7 @@
 """Distributes each node's announcement (card, links, suspects) to all nodes, by push and pull.
 
 - *Push.* A node publishes only its own announcement: at once after a change, every two seconds while the mesh is
-  unsettled, and every four seconds in a quiet one (`announcement_interval`). Changes are collected for 50 ms. After its
+  unsettled, and every four seconds in a quiet one (`announcement`). Changes are collected for 50 ms. After its
   first few announcements, a node that changes constantly is limited to two a second: each announcement costs every
   other node 3 ms (measured with gossipsub among five nodes, each of which forwards it to all). So no per-token data
   belongs here.
@@ -32,8 +32,7 @@ from trio import TaskStatus
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.mesh.announcement import Heard, check, sign
-from meshinfer.mesh.announcement_interval import PERIOD_SECONDS, AnnouncementInterval
+from meshinfer.mesh.announcement import PERIOD_SECONDS, AnnouncementInterval, Heard, check, sign
 from meshinfer.mesh.change_signal import ChangeSignal
 from meshinfer.mesh.neighbours import most_wanted, rarity
 from meshinfer.mesh.own_card import OwnCard

@@ -40,7 +40,7 @@ from meshinfer.mesh.indirect import IndirectProbes
 from meshinfer.mesh.key_copies import KeyCopies
 from meshinfer.mesh.lan_access import REFUSED, LanAccess
 from meshinfer.mesh.links.far_links import FarLinks
-from meshinfer.mesh.links.probe_channels import ProbeChannels
+from meshinfer.mesh.links.probe_offers import ProbeChannels
 from meshinfer.mesh.links.prober import LinkProber, LinkProberStatistics
 from meshinfer.mesh.live_topology import LiveTopology
 from meshinfer.mesh.membership import Membership

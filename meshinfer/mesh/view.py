@@ -55,7 +55,7 @@ class Bounds:
 
     lifetime_seconds: float = 15.0
     """Lifetime of an announcement after it was received, multiplied by `neighbours.rarity`. It covers seven
-    announcement periods, and more than three in a quiet mesh (`announcement_interval`). Raising it keeps a node that
+    announcement periods, and more than three in a quiet mesh (`announcement`). Raising it keeps a node that
     sends nothing new in the view for longer."""
     doubt_seconds: float = 7.0
     """After this node has declared another dead, it believes links to it only in announcements that arrive this much

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.planning.downloads import as_if_everywhere
-from meshinfer.planning.fitting_context import fits_in_order
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
 from meshinfer.planning.planner import plan
+from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.stored_layers import has_some, missing_layers, missing_ranges, stores
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology

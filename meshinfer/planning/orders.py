@@ -29,7 +29,6 @@ from operator import lt
 
 from meshinfer.planning.cost_estimate import CostEstimator
 from meshinfer.planning.fastest_cuts import Cuts, cuts_near
-from meshinfer.planning.pair_prices import PairPrices
 from meshinfer.planning.rows import IMPOSSIBLE, Row, first_row, grow, joined, last_row
 from meshinfer.planning.stage_hosts import StageHost
 
@@ -398,3 +397,18 @@ def _mask(order: Sequence[int]) -> int:
     for index in order:
         mask |= 1 << index
     return mask
+
+
+class PairPrices(dict[tuple[int, int], int]):
+    """Caches `price` of two hosts, by index. The searches look up the same few thousand pairs a million times."""
+
+    def __init__(self, price: Callable[[int, int], int]) -> None:
+        super().__init__()
+        self._price = price
+
+    def __missing__(self, pair: tuple[int, int]) -> int:
+        self[pair] = price = self._price(*pair)
+        return price
+
+    def __call__(self, one: int, other: int) -> int:
+        return self[one, other]

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from meshinfer.planning.fastest_cuts import Cuts, quickest_cuts
-from meshinfer.planning.orders import STARTS, OrderSearch
-from meshinfer.planning.pair_prices import PairPrices
+from meshinfer.planning.orders import STARTS, OrderSearch, PairPrices
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.rows import IMPOSSIBLE, alone
 from meshinfer.planning.stage_hosts import StageHost

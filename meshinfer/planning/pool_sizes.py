@@ -7,16 +7,20 @@ usual context, and last: it saves the padding of batches, and the sliding window
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from meshinfer.planning.fitting_context import CONTEXT_STEP, context_that_fits
+from meshinfer.planning.cut_points import boundaries, furthest
+from meshinfer.planning.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import NodeCard
 
 HEADROOM_TOKENS = 256
 """Space for the response that a session should have when it starts. A longer response grows the pool later."""
+CONTEXT_STEP = 256
+"""Granularity in tokens. Free memory changes by more than these take before a person has typed the number."""
 GROWTH = 2
 """A pool grows to this multiple of what is needed, if memory allows. Raising it takes memory from other models; lowering it
 pauses the instance's sessions more often."""
@@ -63,3 +67,35 @@ def longest_context(card: ModelCard, nodes: Iterable[NodeCard], prefill_chunk_to
     limit = context_limit(card)
     above = Workload(limit + CONTEXT_STEP, 1)
     return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens))
+
+
+def context_that_fits(card: ModelCard, workload: Workload, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> int:
+    """Longest context below that of `workload` with which `nodes`, in this order, hold the model. 0: none.
+
+    Only this order is tried, so another may allow a slightly longer context. Memory grows with the context, so a binary
+    search finds the limit: 4 steps for 4096 tokens, 23 for 2³¹.
+    """
+
+    def is_too_long(steps: int) -> bool:
+        return not fits_in_order(card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens)
+
+    shorter = range(1, -(-workload.context_tokens // CONTEXT_STEP))
+    return CONTEXT_STEP * bisect_left(shorter, True, key=is_too_long)
+
+
+def fits_in_order(
+    card: ModelCard, context_tokens: int, concurrency: int, nodes: Sequence[NodeCard], prefill_chunk_tokens: int
+) -> bool:
+    """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
+    not.
+    """
+    bounds = boundaries(card)
+    needs = {
+        arithmetic: RangeNeeds.of(card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
+        for arithmetic in {node.arithmetic for node in nodes}
+    }
+    reached = 0
+    for node in nodes:
+        capacity = NodeCapacity(needs[node.arithmetic], node.runner_overhead_bytes, node.memory_free_bytes)
+        reached = furthest(capacity, bounds)[reached]
+    return reached == len(bounds) - 1

@@ -8,10 +8,10 @@ from itertools import pairwise
 from meshinfer.planning import preview_texts
 from meshinfer.planning.balanced_cuts import balanced_cuts
 from meshinfer.planning.fastest_cuts import cuts_near
-from meshinfer.planning.fitting_context import context_that_fits
 from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.placement_search import Pipeline
 from meshinfer.planning.plan import Declined, Plan, Refusal, SeatMemory
+from meshinfer.planning.pool_sizes import context_that_fits
 from meshinfer.planning.problem import Problem, memory_in_turn
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.topology.card import NodeCard

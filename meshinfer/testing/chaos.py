@@ -39,7 +39,7 @@ HOUR_SECONDS = 3600.0
 """Error of a wrong clock."""
 FREED_SECONDS = 12.0
 """An origin that stops or is cut off leaves the view after 3 s, or 7 s on a slow network. Then it has another 5 s to come
-back (`serving.seats.vanished_origins`)."""
+back (`serving.seats.held_runner`)."""
 
 Deed = Literal[
     "kill",

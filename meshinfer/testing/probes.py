@@ -1,6 +1,6 @@
 """Simulated link probes: the true properties of each link plus noise, on trio's clock.
 
-Implements the same interface as `transport.probe_channel.ProbeListener` (`mesh.links.probe_channels.ProbeChannels`). An offer works
+Implements the same interface as `transport.probe_channel.ProbeListener` (`mesh.links.probe_offers.ProbeChannels`). An offer works
 once, bursts take bytes at both ends and a realistic time, and an unreachable host takes a timeout. All random choices come
 from the given `rng`.
 """

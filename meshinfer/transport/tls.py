@@ -62,7 +62,7 @@ ASK_AFTER_SECONDS, ASK_EVERY_SECONDS, ASKED_TIMES = 3, 1, 4
 """TCP keep-alive: idle time before the first probe, interval, and number of unanswered probes after which the connection
 is broken (7 s in all). The system's default of two hours is longer than any answer takes.
 
-- After a suspend, the other side has most likely closed the connection (`serving.seats.vanished_origins`) and that packet was lost.
+- After a suspend, the other side has most likely closed the connection (`serving.seats.held_runner`) and that packet was lost.
   Keep-alive detects this within 3 s of resuming.
 - The mesh declares a silent node dead before the 7 s are over. If the mesh still reaches the node over another of its
   networks, the channel is reopened there.

@@ -14,8 +14,7 @@ from random import Random
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.announcement import sign
-from meshinfer.mesh.announcement_interval import QUIET_PERIOD_SECONDS
+from meshinfer.mesh.announcement import QUIET_PERIOD_SECONDS, sign
 from meshinfer.mesh.gossip import ANSWER_BYTES, OVERHEAD_BYTES
 from meshinfer.mesh.neighbours import rarity, wanted
 from meshinfer.mesh.view import View

@@ -17,8 +17,7 @@ from simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simula
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
-from meshinfer.mesh.announcement import sign
-from meshinfer.mesh.announcement_interval import SETTLE_SECONDS
+from meshinfer.mesh.announcement import SETTLE_SECONDS, sign
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.network import SimNetwork

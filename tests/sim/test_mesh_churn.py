@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.announcement_interval import PERIOD_SECONDS
+from meshinfer.mesh.announcement import PERIOD_SECONDS
 from meshinfer.testing.network import SimNetwork
 
 STOPPED_SECONDS = 2.6

@@ -8,7 +8,7 @@ import trio
 from whole_agents import cluster_of_small_model, simulate
 
 from meshinfer.mesh import membership_driver
-from meshinfer.mesh.after_suspend import ALONE_SECONDS, RESUMING_SECONDS
+from meshinfer.mesh.membership_driver import ALONE_SECONDS, RESUMING_SECONDS
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.placement.election import elect

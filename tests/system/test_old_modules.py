@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from meshinfer.base import ticks
-from meshinfer.mesh import after_suspend
+from meshinfer.mesh import membership_driver as after_suspend
 from meshinfer.mesh.links.state import LinkState
 from meshinfer.renamed import RENAMED
 from meshinfer.serving.placement.seat_calls import Tried
@@ -43,7 +43,7 @@ def python(*arguments: str) -> str:
 
 def test_a_star_import_gives_renamed_and_unchanged_names() -> None:
     names: dict[str, Any] = {}
-    exec("from meshinfer.mesh.edge import *\nfrom meshinfer.serving.seats import *", names)  # noqa: S102
+    exec("from meshinfer.mesh.edge import *\nfrom meshinfer.serving.seats import *", names)
     assert names["Edge"] is LinkState  # moved twice
     assert names["SeatLedger"] is old("serving.seats.ledger").SeatLedger  # the module has become a package
 
@@ -83,8 +83,8 @@ def test_a_pickle_with_old_names_is_loaded() -> None:
     today = pickle.dumps(tried, protocol=0)
     released = today.replace(Tried.__module__.encode(), b"meshinfer.serving.seat_calls")
     assert released != today
-    assert pickle.loads(released) == tried  # noqa: S301
-    assert pickle.loads(b"cmeshinfer.mesh.edge\nEdge\n.") is LinkState  # noqa: S301
+    assert pickle.loads(released) == tried
+    assert pickle.loads(b"cmeshinfer.mesh.edge\nEdge\n.") is LinkState
 
 
 def test_an_old_attribute_can_be_assigned() -> None:

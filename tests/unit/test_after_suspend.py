@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshinfer.mesh.after_suspend import ALONE_SECONDS, HELD_DEAD_SECONDS, RESUMING_SECONDS, STALE_SECONDS, Resuming
+from meshinfer.mesh.membership_driver import ALONE_SECONDS, HELD_DEAD_SECONDS, RESUMING_SECONDS, STALE_SECONDS, Resuming
 from meshinfer.system.power import suspended_seconds
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.announcement_interval import (
+from meshinfer.mesh.announcement import (
     PERIOD_SECONDS,
     QUIET_PERIOD_SECONDS,
     SETTLE_SECONDS,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshinfer.mesh.discovery_schedule import DiscoverySchedule
+from meshinfer.mesh.discovery import DiscoverySchedule
 
 HERE, ELSEWHERE = ("192.0.2.1:1",), ("198.51.100.1:1",)
 

@@ -6,14 +6,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.mesh.links.path_estimate import Path
-from meshinfer.mesh.links.probe_budget import WINDOW_SECONDS, ProbeBudget
 from meshinfer.mesh.links.probe_plan import (
     BURSTS_SECONDS,
     DOUBT_SECONDS,
     LOST_SECONDS,
     MAX_PATHS,
     ROUND_TRIPS_SECONDS,
+    WINDOW_SECONDS,
     Job,
+    ProbeBudget,
     candidate_hosts,
     next_job,
 )

@@ -7,9 +7,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh import membership_driver
-from meshinfer.mesh.after_suspend import HELD_DEAD_SECONDS
 from meshinfer.mesh.membership import Membership
-from meshinfer.mesh.membership_driver import TICK_SECONDS, MembershipDriver
+from meshinfer.mesh.membership_driver import HELD_DEAD_SECONDS, TICK_SECONDS, MembershipDriver
 from meshinfer.mesh.membership_events import Blamed, Connected, Effect, Event, Late, TimePassed
 
 N = NodeId("n")

@@ -6,8 +6,7 @@ import random
 from pathlib import Path
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.links.coordinates import at_origin
-from meshinfer.mesh.links.own_coordinate import FROM_NODES, TOLD_APART_SECONDS, OwnCoordinate
+from meshinfer.mesh.links.coordinates import FROM_NODES, TOLD_APART_SECONDS, OwnCoordinate, at_origin
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.graph import Topology

@@ -14,10 +14,10 @@ import trio.testing
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, RunnerChannels
-from meshinfer.serving.sessions.warm_instances import WarmInstances
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.transport.origin_channel import PIECE_BYTES, STALL_SECONDS, OriginChannel
 from meshinfer.wire.records import (

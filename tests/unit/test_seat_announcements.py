@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
-from meshinfer.serving.seats.announcements import PROGRESS_SECONDS, SeatAnnouncements
+from meshinfer.serving.seats.service import PROGRESS_SECONDS, SeatAnnouncements
 from meshinfer.topology.card import SeatReport
 
 LOADING = SeatReport(InstanceId("0" * 16), 1, PlacementId("p" * 16), 0, "loading", promised_bytes=9)

@@ -10,8 +10,15 @@ from meshinfer.base.units import MIB
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, StaleEpoch
 from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import FAILED_LINGER_SECONDS, MISSING_GRACE_SECONDS, WARM_SECONDS, SeatLedger
-from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, StartRunner
+from meshinfer.serving.seats.ledger import (
+    FAILED_LINGER_SECONDS,
+    MISSING_GRACE_SECONDS,
+    WARM_SECONDS,
+    EndRunner,
+    RebindRunner,
+    SeatLedger,
+    StartRunner,
+)
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import Deletion, SeatRef

@@ -10,7 +10,7 @@ from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.step_timeout import FLOOR_SECONDS
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import SeatLedger
+from meshinfer.serving.seats.ledger import EndRunner, RebindRunner, SeatLedger, StartRunner
 from meshinfer.serving.seats.runner_progress import (
     LOOK_SECONDS,
     OVERDUE_FACTOR,
@@ -20,7 +20,6 @@ from meshinfer.serving.seats.runner_progress import (
     STUCK_BEATS,
     WAITING_SECONDS,
 )
-from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, StartRunner
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import SeatRef

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
-from meshinfer.serving.sessions.token_log import TokenLog
+from meshinfer.serving.sessions.attempts import TokenLog
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.records import Token
 from meshinfer.wire.requests import GenerationFailed

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.seats.vanished_origins import GONE_SECONDS, VanishedOrigins
+from meshinfer.serving.seats.held_runner import GONE_SECONDS, VanishedOrigins
 
 HERE, AWAY = NodeId("here"), NodeId("away")
 BOTH = {HERE, AWAY}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.base.ids import InstanceId, ModelId
-from meshinfer.serving.sessions import warm_instances
-from meshinfer.serving.sessions.warm_instances import BLOCK_TOKENS, WarmInstances
+from meshinfer.serving.placement import instance_choice as warm_instances
+from meshinfer.serving.placement.instance_choice import BLOCK_TOKENS, WarmInstances
 
 MODEL, OTHER_MODEL = ModelId("a/b"), ModelId("a/c")
 ONE, TWO = InstanceId("1" * 16), InstanceId("2" * 16)

@@ -1,4 +1,4 @@
-"""This node's network coordinate, computed from round trips to its few neighbours. Pure.
+"""This node's network coordinate, computed from round trips to its few neighbours, and published on its card.
 
 The algorithm is Vivaldi (Dabek, Cox, Kaashoek, Morris, "Vivaldi: A Decentralized Network Coordinate System", SIGCOMM
 2004). Every measured pair is a spring whose rest length is the round trip. Each measurement moves the node a little
@@ -25,7 +25,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
+from meshinfer.mesh.own_card import OwnCard
 from meshinfer.topology.coordinate import DIMENSIONS, Coordinate, core_distance_seconds
+from meshinfer.topology.graph import Topology
 
 MAX_ERROR = 1.5
 """Initial error estimate, and its upper bound: the position is unknown."""
@@ -150,3 +152,45 @@ def _is_plausible(place: Coordinate) -> bool:
     return len(place.position) == DIMENSIONS and all(
         math.isfinite(number) and abs(number) <= MAX_PLACE_SECONDS for number in numbers
     )
+
+
+FROM_NODES = 12
+"""Published a little before it is needed, so that it has converged by then; removed below half of this."""
+PULLS_APART_SECONDS = 1.0
+"""Minimum interval between updates, however often a probe ends. Each neighbour contributes one sample to an update."""
+TOLD_APART_SECONDS = 5.0
+
+
+class OwnCoordinate:
+    """Publishes this node's network coordinate on its card, for planners that use links which no node measures.
+
+    In a mesh where every pair is measured it would only make cards longer, so it is published only in a larger one.
+    `coordinates` computes it from round trips.
+    """
+
+    def __init__(self, own_card: OwnCard, rng: random.Random) -> None:
+        """`rng` draws the direction in which two nodes at the same position move apart."""
+        self._own_card = own_card
+        self._coordinates = Coordinates(rng)
+        self._next_update = self._next_publication = float("-inf")
+
+    def update(self, topology: Topology, rtt_seconds: Iterable[tuple[NodeId, float]], now: float) -> None:
+        """Update and publish the coordinate if that is due. `rtt_seconds`: by neighbour, 0 if unknown."""
+        if len(topology.nodes) < FROM_NODES:
+            if self._own_card.card.coordinate is not None and len(topology.nodes) < FROM_NODES // 2:
+                self._own_card.update(coordinate=None)
+            return
+        if now < self._next_update:
+            return
+        self._next_update = now + PULLS_APART_SECONDS
+        for peer, seconds in rtt_seconds:
+            card = topology.by_id.get(peer)
+            if card is not None and card.coordinate is not None and seconds > 0:
+                self._coordinates.measured(peer, card.coordinate, seconds)
+        if now >= self._next_publication:
+            self._next_publication = now + TOLD_APART_SECONDS
+            self._own_card.update(coordinate=self._coordinates.announced())
+
+    def forget(self, peers: Iterable[NodeId]) -> None:
+        """Drop the samples of peers that are gone."""
+        self._coordinates.forget(peers)

@@ -9,22 +9,46 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
+from typing import Protocol
 
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.links.probe_budget import ProbeBudget
-from meshinfer.mesh.links.probe_channels import ProbeChannels
-from meshinfer.mesh.links.probe_plan import is_idle
+from meshinfer.mesh.links.probe_plan import ProbeBudget, is_idle
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Transport
-from meshinfer.transport.probe_channel import BULK_BYTES, LAPSE_SECONDS, PROBE_SECONDS
+from meshinfer.transport.probe_channel import BULK_BYTES, LAPSE_SECONDS, PROBE_SECONDS, LinkMeasurement
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import LINK_PROBE, LinkProbe, LinkProbeOffer
+from meshinfer.wire.messages import LINK_PROBE, ChannelOffer, LinkProbe, LinkProbeOffer
 
 log = logging.getLogger(__name__)
+
+
+class ProbeChannels(Protocol):
+    """Channels like those that carry activations, for measuring links and for being measured.
+
+    Implemented by `transport.probe_channel.ProbeListener` and by simulations.
+    """
+
+    @property
+    def certificate_der(self) -> bytes: ...
+
+    @property
+    def is_serving(self) -> bool: ...
+
+    def listening(self) -> AbstractContextManager[None]: ...
+
+    def offer(self, certificate_der: bytes, hosts: tuple[str, ...], bulk_bytes: int) -> ChannelOffer: ...
+
+    async def measure(self, peer: NodeId, offer: ChannelOffer, bulk_bytes: int) -> LinkMeasurement: ...
+
+    def take_served_bytes(self) -> int: ...
+
+    def own_host_towards(self, host: str) -> str: ...
+
 
 RESERVED_SECONDS = LAPSE_SECONDS + PROBE_SECONDS
 """How long an offered allowance can still be used."""

@@ -27,11 +27,9 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import next_tick
 from meshinfer.base.units import KIB, format_bytes, format_seconds
-from meshinfer.mesh.links.own_coordinate import OwnCoordinate
-from meshinfer.mesh.links.probe_budget import ProbeBudget
-from meshinfer.mesh.links.probe_channels import ProbeChannels
-from meshinfer.mesh.links.probe_offers import ProbeOffers
-from meshinfer.mesh.links.probe_plan import Job, candidate_hosts, is_idle, next_job
+from meshinfer.mesh.links.coordinates import OwnCoordinate
+from meshinfer.mesh.links.probe_offers import ProbeChannels, ProbeOffers
+from meshinfer.mesh.links.probe_plan import Job, ProbeBudget, candidate_hosts, is_idle, next_job
 from meshinfer.mesh.links.state import LinkChange, LinkInputs, LinkState
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.topology.card import NodeCard

@@ -13,7 +13,7 @@ If a planner does not answer, the origin asks the next one, and plans itself whe
 If the usual KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool that is
 too small for a request grows (`pool_growth`).
 
-Without a request, broken instances are repaired (`repairs`), and a node that leaves hands its seats over (`hand_overs`).
+Without a request, broken instances are repaired, and a node that leaves hands its seats over (`repairs`).
 """
 
 from __future__ import annotations
@@ -44,12 +44,11 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
-from meshinfer.serving.placement.hand_overs import HandOvers
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
 from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
 from meshinfer.serving.placement.pool_growth import PoolGrowth
 from meshinfer.serving.placement.remembered_loads import RememberedLoads
-from meshinfer.serving.placement.repairs import Repairs
+from meshinfer.serving.placement.repairs import HandOvers, Repairs
 from meshinfer.serving.placement.unseen_nodes import STRANGER_SECONDS
 from meshinfer.serving.reachability import while_within_reach, within_reach
 from meshinfer.serving.this_node import ThisNode

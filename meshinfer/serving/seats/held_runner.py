@@ -2,16 +2,56 @@
 
 from __future__ import annotations
 
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 
 import trio
 
+from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.serving.seats.vanished_origins import VanishedOrigins
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.runner_control import Heartbeat
+
+GONE_SECONDS = 5.0
+"""How long an origin must be out of the view or out of this node's reach before its sessions end. The view takes two to
+three seconds to declare a node dead, and a live node refutes that within five. Raising it wastes computation on answers
+that no one reads."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Origin:
+    certificate_der: bytes
+    """The certificate with which it dials."""
+    seen_at: float
+
+
+@dataclass(slots=True)
+class VanishedOrigins:
+    """Finds the origins of a runner that have vanished, so that their sessions do not occupy it. Pure.
+
+    An origin that dies resets its channels, and the first stage frees its sessions at once. A machine that sleeps or loses
+    its network says nothing: the kernels at both ends keep unsent data for a quarter of an hour, and the kernel of a
+    stopped process even acknowledges everything. Only the mesh knows that such a node is gone. The agent then tells the
+    runner, which ends the channel as if the peer had closed it. Nothing is lost: the origin has the tokens, and reopens its
+    sessions when it is back.
+    """
+
+    _known: dict[NodeId, _Origin] = field(default_factory=dict[NodeId, _Origin])
+    """Nodes that were offered a channel and have not vanished since. An entry stays after the node's last session."""
+
+    def asked(self, node: NodeId, certificate_der: bytes, now: float) -> None:
+        """Record that `node` asks for a channel, which proves that it is alive, whatever the view says."""
+        self._known[node] = _Origin(certificate_der, now)
+
+    def vanished(self, reached: AbstractSet[NodeId], now: float) -> list[bytes]:
+        """Certificates of the origins that have vanished, each reported once. Call it regularly."""
+        for node, origin in list(self._known.items()):
+            if node in reached:
+                self._known[node] = _Origin(origin.certificate_der, now)
+        gone = [node for node, origin in self._known.items() if now >= origin.seen_at + GONE_SECONDS]
+        return [self._known.pop(node).certificate_der for node in gone]
 
 
 @dataclass(eq=False, slots=True)

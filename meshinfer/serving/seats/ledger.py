@@ -38,6 +38,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import InstanceId, NodeId
@@ -47,7 +48,6 @@ from meshinfer.serving.seats.epochs import DeletedMeanwhile, EpochBook, StaleEpo
 from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
 from meshinfer.serving.seats.instance_changes import SeatInView, decide
 from meshinfer.serving.seats.runner_progress import RunnerProgress, is_late
-from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Deletion, SeatRef
@@ -63,6 +63,38 @@ from meshinfer.wire.runner_control import (
     RunnerFailed,
     RunnerMessage,
 )
+
+
+@dataclass(frozen=True, slots=True)
+class StartRunner:
+    """Start a runner process for this seat and have it load its layers."""
+
+    key: SeatKey
+    placement: Placement
+
+
+@dataclass(frozen=True, slots=True)
+class RebindRunner:
+    """The runner of seat `old` becomes the runner of seat `key` in the next epoch, and keeps its layers."""
+
+    old: SeatKey
+    key: SeatKey
+    placement: Placement
+
+
+@dataclass(frozen=True, slots=True)
+class EndRunner:
+    """End the runner process of this seat, which frees its memory."""
+
+    key: SeatKey
+    reason: str
+    at_once: bool = False
+    """Kill it without asking it to stop: it does not react, and waiting would only delay the repair."""
+
+
+SeatEffect = StartRunner | RebindRunner | EndRunner
+"""An action on a runner process, which `serving.seats.runners` performs."""
+
 
 FAILED_LINGER_SECONDS = 5.0
 """How long a failed seat is announced: longer than a quiet node waits before it repeats its card (4 s in a small mesh),

@@ -32,11 +32,17 @@ from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import SeatLedger, is_of_another_epoch
+from meshinfer.serving.seats.ledger import (
+    EndRunner,
+    RebindRunner,
+    SeatEffect,
+    SeatLedger,
+    StartRunner,
+    is_of_another_epoch,
+)
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS
-from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic

@@ -26,12 +26,11 @@ from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, NoRo
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
-from meshinfer.serving.placement.instance_choice import Begun
+from meshinfer.serving.placement.instance_choice import Begun, WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, FreePlaceElsewhere
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
-from meshinfer.serving.sessions.warm_instances import WarmInstances
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting

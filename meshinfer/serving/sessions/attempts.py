@@ -18,15 +18,52 @@ A request also fails if seven attempts in a row bring no token in over ten secon
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost, QueueFull, UnknownModel
 from meshinfer.planning.pool_sizes import HEADROOM_TOKENS
-from meshinfer.planning.workload import Workload
+from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
-from meshinfer.serving.sessions.token_log import TokenLog
-from meshinfer.wire.requests import GenerateRequest, NotReady
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.records import Token
+from meshinfer.wire.requests import GenerateRequest, GenerationFailed, NotReady
+
+
+@dataclass(slots=True)
+class TokenLog:
+    """The tokens of a response so far: enough to resume it on any nodes."""
+
+    emitted: list[int] = field(default_factory=list[int])
+    model_digest: str = ""
+    """Digest of the weights that generated the tokens."""
+    instance: Instance | None = None
+    """The instance that the answer ran on last."""
+
+    def continue_on(self, placement: Placement) -> None:
+        """Continue on `placement`. Raises GenerationFailed if another version of the model generated the log."""
+        model_digest = placement.model_digest
+        if self.emitted and self.model_digest != model_digest:
+            raise GenerationFailed(
+                f"the first {len(self.emitted)} tokens of the answer come from version {self.model_digest[:12]} "
+                f"of the model, and only version {model_digest[:12]} is available now",
+                do="ask again; `meshinfer models rm` one of the two versions, so that all nodes have the same",
+            )
+        self.model_digest = model_digest
+
+    def accept(self, token: Token) -> bool:
+        """Whether `token` is the next one; False if it is in the log already.
+
+        Raises:
+            PeerLost: a token before it is missing, so its channel has lost data.
+        """
+        if token.index < len(self.emitted):
+            return False
+        if token.index > len(self.emitted):
+            raise PeerLost(f"token {len(self.emitted)} of the answer is missing: token {token.index} came next")
+        self.emitted.append(token.token_id)
+        return True
+
 
 PLACING_TRIES = 3
 """If this many instances in a row do not become ready, the reason of the last one counts. The second may use another node,
@@ -98,11 +135,6 @@ class Attempts:
     def wanted_tokens(self) -> int:
         """`least_tokens`, with space for a usual response."""
         return min(self.tokens, self.least_tokens + HEADROOM_TOKENS)
-
-    def reservation(self, now: float) -> Workload:
-        """The request's workload. Only programs for earlier releases call this; `planner_client` tries smaller pools."""
-        del now
-        return self._request.workload
 
     def filled_pool(self) -> None:
         """The session has ended at the end of its pool, before the answer's own limit."""

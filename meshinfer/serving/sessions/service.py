@@ -15,11 +15,11 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NodeLeaving, NoRoom
 from meshinfer.base.ids import SessionId
 from meshinfer.base.polling import wait_until
+from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
-from meshinfer.serving.sessions.warm_instances import WarmInstances
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.requests import GenerateRequest, GenerationFailed
 
