@@ -1,7 +1,24 @@
-"""meshinfer: several laptops serve language models together."""
+"""meshinfer: several laptops serve language models together.
+
+The names in `__all__` are the supported Python API (docs/python-api.md). They are imported on first use;
+`__init__.pyi` gives their types.
+"""
+
+from importlib import import_module
 
 from meshinfer.renamed import install
 
+__all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 __version__ = "0.2.0"
 
 install()
+
+
+def __getattr__(name: str) -> object:
+    if name in __all__:
+        return getattr(import_module("meshinfer.python_api"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

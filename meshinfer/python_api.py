@@ -1,0 +1,215 @@
+"""The supported Python API, which `meshinfer` exports: start a node, plan and generate.
+
+The node is the agent that `meshinfer run` would start, in a process of its own, and `Node` is a client of its HTTP API.
+So the caller needs no event loop, and its own work cannot delay the node's heartbeats.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+import httpx
+
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
+from meshinfer.cli.agent_client import answer_of, error_of, explain, get, http_client
+from meshinfer.cli.agent_lookup import mesh_model
+from meshinfer.cli.autostart import provide_model
+from meshinfer.cli.background import api_key_of, ensure_agent
+from meshinfer.cli.leave import end_agent
+from meshinfer.cli.settings_file import settings_of
+from meshinfer.transport.home_lock import pid_of
+
+__all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedLayers:
+    """The layers `[start, end)` on one node. Nodes with the same layers share them by tensor parallelism."""
+
+    node: str
+    """The node's name."""
+    start: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelPlan:
+    """Where a model would run, and its predicted speed. Both predictions are None if the planner has made none."""
+
+    model: str
+    layers: tuple[PlannedLayers, ...]
+    reason: str
+    """Why the planner prefers this placement."""
+    ttft_seconds: float | None
+    """Time to the first token."""
+    tokens_per_second: float | None
+    """Decode speed of a single request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """A model's complete response."""
+
+    text: str
+    reasoning: str
+    """What a reasoning model wrote before `text`."""
+    finish_reason: str
+    """`stop`, or `length` at the limit of tokens or of the context."""
+    prompt_tokens: int
+    completion_tokens: int
+
+
+class Node:
+    """A running node, which serves the models of its whole mesh. All methods block, and raise `MeshinferError`.
+
+    Args:
+        url: of its HTTP API, such as `http://127.0.0.1:52415`.
+        api_key: if it requires one.
+    """
+
+    def __init__(self, url: str, api_key: str = "") -> None:
+        self.url = url
+        self.api_key = api_key
+        self._home: Path | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Leave the mesh and end the node, if `start_node` started it for this object."""
+
+    def plan(self, model: str, *, context_tokens: int | None = None, concurrency: int | None = None) -> ModelPlan:
+        """The best placement of a model on the mesh as it is now. Loads nothing. It is an error if the model does not fit.
+
+        Args:
+            model: a name as on the command line.
+            context_tokens: KV cache to reserve for each request. By default, the node's setting.
+            concurrency: the number of requests to reserve it for. By default, the node's setting.
+        """
+        model = mesh_model(self.url, self.api_key, model)
+        is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
+        wish = _given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
+        best = self._get("/instance/previews", wish)["previews"][0]
+        if best["error"] is not None:
+            raise NoRoom(best["error"])
+        names = {node_id: node["name"] for node_id, node in self._get("/topology")["nodes"].items()}
+        layers = tuple(
+            PlannedLayers(names.get(seat["node_id"], seat["node_id"]), seat["start"], seat["end"])
+            for seat in best["seats"]
+        )
+        speed: dict[str, float] = best["prediction"] or {}
+        return ModelPlan(model, layers, best["reason"], speed.get("ttft_seconds"), speed.get("tokens_per_second_alone"))
+
+    def generate(
+        self,
+        model: str,
+        prompt: str | Sequence[Mapping[str, str]],
+        *,
+        max_tokens: int | None = None,
+        temperature: float | None = None,
+        seed: int | None = None,
+        on_text: Callable[[str], object] | None = None,
+    ) -> Completion:
+        """Generate a chat response. The model is downloaded, placed and loaded if necessary.
+
+        Args:
+            model: a name as on the command line.
+            prompt: a user's message, or a conversation of messages with `role` and `content`.
+            max_tokens: by default, only the context limits the response.
+            temperature: 0 for greedy decoding.
+            seed: makes sampling repeatable.
+            on_text: called with each piece of text as it arrives. An exception from it cancels the request.
+        """
+        messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else [dict(one) for one in prompt]
+        body = _given(
+            model=provide_model(model, self.url, self.api_key, self._home),
+            messages=messages,
+            max_completion_tokens=max_tokens,
+            temperature=temperature,
+            seed=seed,
+            stream=True,
+            stream_options={"include_usage": True},
+        )
+        try:
+            with (
+                http_client(self.url, self.api_key) as client,
+                client.stream("POST", "/v1/chat/completions", json=body) as response,
+            ):
+                return _completion(_events(response, self.url), on_text)
+        except httpx.HTTPError as error:
+            raise explain(error, self.url) from error
+
+    def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
+        return get(self.url, self.api_key, path, params)
+
+
+def start_node(home: str | Path | None = None) -> Node:
+    """Start a node and wait until it serves. It ends with `Node.close`, or when the program exits.
+
+    If the home's node runs already, that one is used, and stays running.
+
+    Args:
+        home: the directory with its settings, keys and models. By default, that of the command line.
+
+    Raises:
+        MeshinferError: the node does not start.
+    """
+    return _LocalNode(settings_of(None if home is None else Path(home)).home)
+
+
+class _LocalNode(Node):
+    """The node of a home on this machine."""
+
+    def __init__(self, home: Path) -> None:
+        url, is_new = ensure_agent(home)
+        super().__init__(url, api_key_of(home))
+        self._home = home
+        self._started_pid = pid_of(home) if is_new else None
+        atexit.register(self.close)
+
+    def close(self) -> None:
+        atexit.unregister(self.close)
+        pid, self._started_pid = self._started_pid, None
+        if self._home and pid and pid_of(self._home) == pid:  # `meshinfer up` may have taken over the home
+            end_agent(self._home)
+
+
+def _given(**values: Any) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _events(response: httpx.Response, url: str) -> Iterator[Any]:
+    if response.is_error:
+        response.read()
+        answer_of(response, url)
+    for line in response.iter_lines():
+        if line.startswith("data: {"):
+            event = json.loads(line.removeprefix("data:"))
+            if "error" in event:
+                raise error_of(event, response.status_code)
+            yield event
+
+
+def _completion(events: Iterator[Any], on_text: Callable[[str], object] | None) -> Completion:
+    text = reasoning = finish_reason = ""
+    usage: dict[str, int] = {}
+    for event in events:
+        usage = event.get("usage") or usage
+        for choice in event["choices"]:
+            piece = choice["delta"].get("content") or ""
+            text += piece
+            reasoning += choice["delta"].get("reasoning_content") or ""
+            finish_reason = choice.get("finish_reason") or finish_reason
+            if piece and on_text:
+                on_text(piece)
+    if not finish_reason or not usage:
+        raise PeerLost("the response is incomplete", do="try again")
+    return Completion(text, reasoning, finish_reason, usage["prompt_tokens"], usage["completion_tokens"])
