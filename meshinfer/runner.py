@@ -39,7 +39,7 @@ from meshinfer.base.threads import end_with_a_starved_thread
 from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu
 from meshinfer.engine.mlx.platform import Platform, prepare_process
-from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.pipeline.agent_connection import AgentConnection
 from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters

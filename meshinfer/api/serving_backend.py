@@ -19,8 +19,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.model_files.remote_pulls import RemotePulls
+from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
 from meshinfer.serving.placement.losses import losses_after, losses_now
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream

@@ -47,7 +47,7 @@ def mesh_model(url: str, api_key: str, name: str) -> str:
         UnknownModel: it can mean several models.
     """
     from meshinfer.cli.model_choice import model_among, whole_name
-    from meshinfer.models.other_stores import find_model
+    from meshinfer.models.sources.other_stores import find_model
 
     held = mesh_model_ids(url, api_key)
     if model := whole_name(name, held):

@@ -20,9 +20,9 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.streaming import Dials
 from meshinfer.cli.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
-from meshinfer.models.other_stores import find_model, found_models
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull import is_path
+from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.transport.home_lock import agent_runs, api_of
 
 

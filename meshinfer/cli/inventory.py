@@ -54,7 +54,7 @@ def list_usable(
 
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
     from meshinfer.cli.agent_client import get
-    from meshinfer.models.other_stores import found_models
+    from meshinfer.models.sources.other_stores import found_models
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
         return {"id": model, "digest": digest, "size_bytes": size_bytes, "where": where}
@@ -242,7 +242,7 @@ def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) 
 def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> str:
     """The model to delete. A part of a name needs consent: a repeated command would otherwise delete the next match."""
     from meshinfer.cli.model_choice import id_or_name, model_among, whole_name
-    from meshinfer.models.other_stores import find_model
+    from meshinfer.models.sources.other_stores import find_model
 
     if name not in stored and (found := find_model(name)):
         return found.model_id

@@ -58,8 +58,8 @@ def list_models(
 ) -> None:
     """List the models of this node and of the mesh (if an agent runs), those of other programs here, and some to pull."""
     from meshinfer.models.catalogue import catalogue
-    from meshinfer.models.other_stores import not_stored
     from meshinfer.models.pull_notes import running_pulls
+    from meshinfer.models.sources.other_stores import not_stored
 
     store = store_of(home)
     elsewhere, sizes, transfers = _mesh_models(api, home, api_key)
@@ -242,9 +242,9 @@ def _spread(
     from meshinfer.cli.agent_client import NoAgent, get, stream_lines
     from meshinfer.cli.progress import bars
     from meshinfer.models.catalogue import parse_model_name
-    from meshinfer.models.other_stores import find_model
     from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.other_stores import find_model
     from meshinfer.transport.home_lock import api_of
 
     api = api_of(home)
@@ -279,9 +279,9 @@ def _from_mesh(
     from meshinfer.api.model_names import mesh_name
     from meshinfer.cli.agent_client import get, stream_lines
     from meshinfer.models.catalogue import parse_model_name
-    from meshinfer.models.other_stores import find_model
     from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.other_stores import find_model
 
     if api is None or is_path(what):
         return None
@@ -341,8 +341,8 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
 def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     """Delete a model from this node, including an incomplete download."""
     from meshinfer.api.model_names import mesh_name
-    from meshinfer.models.hub_address import hf_command
-    from meshinfer.models.other_stores import find_model
+    from meshinfer.models.sources.hub_address import hf_command
+    from meshinfer.models.sources.other_stores import find_model
     from meshinfer.transport.home_lock import api_of
 
     place = home_or_default(home)

@@ -15,7 +15,7 @@ import typer
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.settings_file import settings_of, stored_api_key
 from meshinfer.config import default_home
-from meshinfer.models.filenames import MANIFEST
+from meshinfer.models.formats.filenames import MANIFEST
 
 _ANSWER_SECONDS = 1.0
 

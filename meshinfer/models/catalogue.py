@@ -13,8 +13,8 @@ from difflib import get_close_matches
 
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.models.hub_address import repository_of
 from meshinfer.models.ollama_names import LATEST, models_named
+from meshinfer.models.sources.hub_address import repository_of
 from meshinfer.models.store import ModelStore
 
 NAMED_MODELS = 8

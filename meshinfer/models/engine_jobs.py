@@ -17,8 +17,8 @@ import msgspec
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.filenames import TOKENIZER
-from meshinfer.models.gguf_parts import gguf_parts
+from meshinfer.models.formats.filenames import TOKENIZER
+from meshinfer.models.formats.gguf import gguf_parts
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.async_processes import run_job

@@ -16,8 +16,8 @@ import msgspec
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import CorruptModel, ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
-from meshinfer.models.filenames import CONFIG, TOKENIZER, is_model_file, is_text_file, is_weights
-from meshinfer.models.own_code import is_code
+from meshinfer.models.formats.filenames import CONFIG, TOKENIZER, is_model_file, is_text_file, is_weights
+from meshinfer.models.formats.own_code import is_code
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 FORMAT = 1

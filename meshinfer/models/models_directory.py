@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import Refused
-from meshinfer.models.filenames import MANIFEST
+from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.system.files import write_atomically
 
 # ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not respond

@@ -38,7 +38,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import directory_name, disk_errors, paths_like, require_free
 from meshinfer.models.divided_tensors import write_range
-from meshinfer.models.filenames import STORED_RANGES
+from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info
 from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.pieces import (
@@ -58,8 +58,7 @@ from meshinfer.models.pieces import (
     piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.shared_files import read_piece
-from meshinfer.models.stored_ranges import StoredRanges
+from meshinfer.models.stored_pieces import StoredRanges, read_piece
 from meshinfer.models.verification import VerifiedPieces
 from meshinfer.system.files import link, sync, write_atomically
 from meshinfer.topology.card import HeldPart

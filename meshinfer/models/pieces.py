@@ -30,9 +30,9 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import DividedTensor, read_range, tensors_of_pieces
-from meshinfer.models.filenames import is_weights
+from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.formats.safetensors import read_header, read_tensor_headers
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.tensors import read_header, read_tensor_headers
 from meshinfer.wire.messages import ModelFile
 
 EVERY, FIRST, LAST, ENDS, UNUSED = -1, -2, -3, -4, -5

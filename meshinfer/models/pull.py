@@ -11,7 +11,7 @@ A pull of a stored model checks its source for changes:
 
 The command line and the API both use `pull`. It blocks for minutes, so an event loop must run it in a thread. It reports
 its progress after each chunk and can be stopped there; the next pull continues. Pulling from peers is asynchronous and
-therefore separate (`sources.peer`).
+therefore separate (`transfer.whole_files`).
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.adapters import has_adapter
 from meshinfer.models.catalogue import SMOLLM2_ID
-from meshinfer.models.download_rate import remember_rate
 from meshinfer.models.engine_jobs import Describe, describe
+from meshinfer.models.formats.adapters import has_adapter
+from meshinfer.models.formats.own_code import code_files, is_trusted
 from meshinfer.models.manifest import Manifest, Provenance, files_digest
-from meshinfer.models.own_code import code_files, is_trusted
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped
-from meshinfer.models.pull_notes import noted
-from meshinfer.models.sources import ChangingSource, SharingSource, Source, choice
+from meshinfer.models.pull_notes import noted, remember_rate
+from meshinfer.models.sources import choice
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
+from meshinfer.models.sources.interface import ChangingSource, SharingSource, Source
 from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.system.files import sizes_below
 from meshinfer.wire.messages import ModelInfo

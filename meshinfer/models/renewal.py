@@ -17,7 +17,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
-from meshinfer.models.own_code import is_code
+from meshinfer.models.formats.own_code import is_code
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.filenames import is_weights
+from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.parts import ModelPart, PartStore, read_description
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.store import ModelStore

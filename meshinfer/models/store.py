@@ -31,18 +31,18 @@ from filelock import FileLock, Timeout
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models import own_code
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
-from meshinfer.models.filenames import MANIFEST, TOKENIZER, stored_name
+from meshinfer.models.formats import own_code
+from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, stored_name
+from meshinfer.models.formats.runnable import check_model, model_files, named_files
 from meshinfer.models.manifest import FORMAT, Manifest, Provenance, check_info, decode_manifest, encode_manifest
 from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.runnable import check_model, model_files, named_files
-from meshinfer.models.shared_files import WholeModel, read_index, write_index
+from meshinfer.models.stored_pieces import WholeModel, read_index, write_index
 from meshinfer.models.verification import VerifiedPieces
 from meshinfer.system.files import link, open_without_links, read_at, sizes_below, status_of, write_atomically
 from meshinfer.system.host import user_id

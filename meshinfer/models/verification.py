@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 
 from meshinfer.models.pieces import Piece, piece_buffer
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.shared_files import StoredPieces, is_intact
+from meshinfer.models.stored_pieces import StoredPieces, is_intact
 from meshinfer.system.files import status_of
 
 

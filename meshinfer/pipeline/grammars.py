@@ -22,7 +22,7 @@ from typing import Protocol
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.models.filenames import FORMATS_USED
+from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.system.processes import (
     MessageSocket,
     kill_child,

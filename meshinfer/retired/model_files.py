@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pieces import Piece
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.shared_files import StoredPieces
+from meshinfer.models.stored_pieces import StoredPieces
 from meshinfer.models.verification import VerifiedPieces
 
 

@@ -11,10 +11,10 @@ from math import prod
 from pathlib import Path
 
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.models.formats.filenames import TENSOR_USES
+from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.models.pieces import ENDS
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.tensors import read_tensor_headers
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 
 SHAPES: Mapping[str, tuple[int, ...]] = {

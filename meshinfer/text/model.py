@@ -34,7 +34,7 @@ from typing import Any
 from tokenizers import AddedToken, Tokenizer
 
 from meshinfer.base.errors import NoChatTemplate
-from meshinfer.models.context import longest_context
+from meshinfer.models.formats.config import longest_context
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template, render_adapted
 from meshinfer.text.detokenizer import TokenBytes

@@ -29,10 +29,10 @@ from meshinfer.base.units import MIB
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import PIECE_BYTES, bits_of
 from meshinfer.models.pull import pull
-from meshinfer.models.shared_files import read_piece
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.model_files.piece_download import Holder, PieceTransfers
-from meshinfer.serving.model_files.piece_fetch import fetch_from_all
+from meshinfer.models.stored_pieces import read_piece
+from meshinfer.models.transfer.download import Holder, PieceTransfers
+from meshinfer.models.transfer.exchange import fetch_from_all
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.transport.certificates import client_context, make_certificate, server_context
 from meshinfer.transport.piece_channel import PieceServer

@@ -14,7 +14,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.cli import agent_client, models
 from meshinfer.cli.app import app
 from meshinfer.models import pull as pulling
-from meshinfer.models.own_code import DECISION
+from meshinfer.models.formats.own_code import DECISION
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model

@@ -27,7 +27,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.models.runnable import is_supported
+from meshinfer.models.formats.runnable import is_supported
 
 TOKENS = 4
 

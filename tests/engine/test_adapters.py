@@ -21,7 +21,7 @@ from meshinfer.engine.mlx.describe import describe_model, describe_with_uses
 from meshinfer.engine.mlx.gguf.convert import convert_gguf
 from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.models.adapters import STORED_ADAPTER
+from meshinfer.models.formats.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 

@@ -18,7 +18,7 @@ from emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
 from test_gguf_types import random_blocks
 
 from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, compiler_options
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 KINDS = re.findall(r'"(\w+)"', re.search(r"names\[\] = (.*);", (HERE / "blocks.h").read_text())[1])  # type: ignore[index]
 """Types of blocks, in the order of their numbers."""

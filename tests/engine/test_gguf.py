@@ -22,7 +22,7 @@ from meshinfer.engine.mlx.gguf.convert import convert_gguf, read_header
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.loader import load_seat, parameters_of
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.models.tensors import read_tensor_headers
+from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.text.model import TextModel
 from meshinfer.topology.arithmetic import Arithmetic
 

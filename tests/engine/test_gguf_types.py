@@ -16,7 +16,7 @@ from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, to
 from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLinear, convert_blocks, use_blocks
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.tensor_group import TensorGroup, _take_over_sums
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 _take_over_sums()
 LIBRARY = prepare_process().kernels.path

@@ -21,9 +21,9 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.mlx import tensor_uses
 from meshinfer.engine.mlx.loader import check_runs, load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.structure import NotSplittable
-from meshinfer.models import tensors
-from meshinfer.models.filenames import WEIGHTS_INDEX
-from meshinfer.models.stored_ranges import StoredRanges
+from meshinfer.models.formats import safetensors as tensors
+from meshinfer.models.formats.filenames import WEIGHTS_INDEX
+from meshinfer.models.stored_pieces import StoredRanges
 
 FILES = 3
 SLACK_BYTES = 4096

@@ -13,11 +13,11 @@ import pytest
 
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.models.engine_jobs import describe
-from meshinfer.models.filenames import TEXT_FILES
+from meshinfer.models.formats.filenames import TEXT_FILES
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.sources.peer import fetch_from_peer
 from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.whole_files import fetch_from_peer
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 
 

@@ -20,11 +20,11 @@ from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer
-from meshinfer.models.own_code import DECISION, trust_code
+from meshinfer.models.formats.own_code import DECISION, trust_code
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.sources.peer import fetch_from_peer
 from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.whole_files import fetch_from_peer
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest
 

@@ -19,10 +19,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx import describe
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.models.divided_tensors import read_range
+from meshinfer.models.formats.runnable import model_files
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import MAX_ROW_PARTS, FilePieces, Piece, PieceIndex, make_index, with_checksums
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.runnable import model_files
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 PROMPT = [5, 17, 3, 42, 8, 1, 90, 11]

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from meshinfer.base.ids import ModelId
-from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model

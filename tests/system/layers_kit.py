@@ -13,8 +13,8 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.model_files.piece_download import PieceTransfers
-from meshinfer.serving.model_files.piece_exchange import PieceExchange
+from meshinfer.models.transfer.download import PieceTransfers
+from meshinfer.models.transfer.exchange import PieceExchange
 from meshinfer.transport.base import Transport
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
 

@@ -22,8 +22,9 @@ from huggingface_hub import close_session
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.https import rejected_certificate
 from meshinfer.cli.agent_client import get
-from meshinfer.models import download, engine_jobs
+from meshinfer.models import engine_jobs
 from meshinfer.models.pull import pull
+from meshinfer.models.sources import http_download as download
 from meshinfer.models.sources.wheel import SMOLLM2, fetch_by_http, fetch_by_pip
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.hub_server import HubServer, Reply, hub_server

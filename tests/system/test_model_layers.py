@@ -13,11 +13,11 @@ from layers_kit import TINY, Node, info_of, named
 from meshinfer.base import threads
 from meshinfer.base.errors import CorruptModel, MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
-from meshinfer.models.filenames import STORED_RANGES
+from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.serving.model_files.piece_exchange import NotShared
+from meshinfer.models.transfer.exchange import NotShared
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.transport.piece_channel import PieceChannel
 from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer

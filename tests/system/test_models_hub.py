@@ -22,10 +22,10 @@ from huggingface_hub import constants, snapshot_download
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.units import MIB
-from meshinfer.models import download as downloads
 from meshinfer.models import engine_jobs
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull import pull
+from meshinfer.models.sources import http_download as downloads
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model

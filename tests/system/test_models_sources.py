@@ -23,12 +23,12 @@ from meshinfer.base.errors import BadInput, CorruptModel, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
 from meshinfer.models import engine_jobs
-from meshinfer.models.adapters import ADAPTER, STORED_ADAPTER
-from meshinfer.models.other_stores import find_model, found_models, not_stored
+from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import gguf
+from meshinfer.models.sources.other_stores import find_model, found_models, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.system.files import write_atomically
 from meshinfer.testing.hub_server import HubServer, hub_server
@@ -54,7 +54,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     forget_hub_settings(monkeypatch, tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "user"))
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr("meshinfer.models.ollama_store._SERVICE_ROOTS", ())
+    monkeypatch.setattr("meshinfer.models.sources.ollama_store._SERVICE_ROOTS", ())
     monkeypatch.setattr(gguf, "convert_gguf", convert)
     monkeypatch.setattr(engine_jobs, "check_runs", lambda directory, watch: None)
     return tmp_path / "user"

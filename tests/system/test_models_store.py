@@ -21,7 +21,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.disk import directory_name
-from meshinfer.models.filenames import is_model_file
+from meshinfer.models.formats.filenames import is_model_file
 from meshinfer.models.manifest import check_info, decode_manifest, encode_manifest, text_files
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull

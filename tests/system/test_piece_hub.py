@@ -17,14 +17,14 @@ from layers_kit import TINY, Node, info_of, named
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
-from meshinfer.models.filenames import MANIFEST
+from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import hub_pieces
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.model_files import piece_queue
-from meshinfer.serving.model_files.piece_download import Download
-from meshinfer.serving.model_files.piece_hub import BACK_OFF_SECONDS, HubSender
+from meshinfer.models.transfer import piece_queue
+from meshinfer.models.transfer.download import Download
+from meshinfer.models.transfer.hub_sender import BACK_OFF_SECONDS, HubSender
 from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 
 WEIGHTS = "model.safetensors"

@@ -16,10 +16,10 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pull import pull
-from meshinfer.serving.model_files import piece_process
-from meshinfer.serving.model_files.piece_files import PieceFiles
-from meshinfer.serving.model_files.piece_messages import StartDownload, StopDownload
-from meshinfer.serving.model_files.piece_process import PieceProcess
+from meshinfer.models.transfer import process as piece_process
+from meshinfer.models.transfer.messages import StartDownload, StopDownload
+from meshinfer.models.transfer.piece_files import PieceFiles
+from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.wire.messages import Done, ModelInfo
 
@@ -46,7 +46,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterable[tuple[Nod
 
 def processes() -> list[psutil.Process]:
     children = psutil.Process().children()
-    return [child for child in children if "meshinfer.serving.model_files.piece_worker" in child.cmdline()]
+    return [child for child in children if "meshinfer.models.transfer.worker" in child.cmdline()]
 
 
 async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, ModelInfo]) -> None:

@@ -12,12 +12,12 @@ from layers_kit import TINY, Node, info_of, named
 
 from meshinfer.base.errors import CorruptModel, PeerLost
 from meshinfer.base.ids import NodeId
+from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pull import pull
-from meshinfer.models.sources.peer import fetch_from_peer
 from meshinfer.models.store import ModelStore
-from meshinfer.models.tensors import read_tensor_headers
 from meshinfer.models.transfer.chunks import CHUNK_BYTES
+from meshinfer.models.transfer.whole_files import fetch_from_peer
 from meshinfer.testing.tiny_model import describe_tiny
 from meshinfer.wire.messages import ChannelOffer
 

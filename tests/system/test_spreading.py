@@ -19,20 +19,21 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import digest_of
-from meshinfer.models.filenames import TENSOR_USES
+from meshinfer.models.formats.filenames import TENSOR_USES
+from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import ENDS, UNUSED
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
-from meshinfer.models.tensors import read_tensor_headers
-from meshinfer.models.text_cache import TextCache
+from meshinfer.models.transfer.text_cache import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions, is_superseded
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.model_files import shares, spreading
+from meshinfer.serving.model_files import spreading
+from meshinfer.serving.model_files import spreading as shares
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.hub_models import FoundOnHub
@@ -523,7 +524,7 @@ async def test_the_later_pull_wins_although_another_clock_is_ahead(
 async def test_a_node_with_an_old_copy_uses_the_new_template(
     nodes: dict[NodeId, Node], directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshinfer.models.sources.peer.describe_in_engine", describe)
+    monkeypatch.setattr("meshinfer.models.transfer.whole_files.describe_in_engine", describe)
     anna, ben, chris = (node(nodes, name) for name in ("anna", "ben", "chris"))
     pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
     await ben.files.get(MODEL, lambda _: None)

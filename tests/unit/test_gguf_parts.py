@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.gguf_parts import gguf_parts, name_of_whole
+from meshinfer.models.formats.gguf import gguf_parts, name_of_whole
 
 
 def test_any_part_stands_for_all(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.models.context import longest_context
+from meshinfer.models.formats.config import longest_context
 
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}
 

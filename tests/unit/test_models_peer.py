@@ -16,10 +16,10 @@ from meshinfer.base.errors import CorruptModel, DeadlineExceeded, PeerLost, Prot
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
-from meshinfer.models.sources.peer import cancellable, fetch_from_peer
 from meshinfer.models.store import ModelStore
-from meshinfer.models.text_cache import TextCache
 from meshinfer.models.transfer.chunks import CHUNK_BYTES
+from meshinfer.models.transfer.text_cache import TextCache
+from meshinfer.models.transfer.whole_files import cancellable, fetch_from_peer
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.testing.text import tiny_tokenizer, write_tiny_text
 from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model

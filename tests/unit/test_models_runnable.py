@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.models.runnable import check_model, is_supported
-from meshinfer.models.tensors import read_tensor_headers
+from meshinfer.models.formats.runnable import check_model, is_supported
+from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.testing.tiny_model import SHAPES, safetensors_bytes, write_tiny_model
 
 WHOLE = safetensors_bytes()

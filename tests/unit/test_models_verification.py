@@ -12,8 +12,8 @@ from meshinfer.models import verification
 from meshinfer.models.pieces import make_index, piece_buffer
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.shared_files import WholeModel
 from meshinfer.models.store import ModelStore
+from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.models.verification import VerifiedPieces
 from meshinfer.retired.model_files import PieceVerifier
 from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model

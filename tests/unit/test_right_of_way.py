@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
-from meshinfer.serving.model_files.right_of_way import LINGER_SECONDS, RightOfWay
+from meshinfer.models.transfer.throttling import LINGER_SECONDS, RightOfWay
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport, SeatState
 from meshinfer.topology.placement import Placement, Seat

@@ -14,8 +14,7 @@ from trio.testing import MockClock
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull_notes import noted, running_pulls
-from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.model_files.remote_pulls import RemotePulls
+from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
 from meshinfer.serving.model_files.transfers import Transfer, Transfers
 
 MODEL = ModelId("owner/tiny")

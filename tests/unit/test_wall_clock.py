@@ -34,11 +34,11 @@ READS_IT = re.compile(r"\btime\.(time|time_ns|localtime|gmtime|ctime)\b|\b(datet
 READS_ANOTHER = re.compile(r"\btime\.(monotonic|perf_counter|process_time|thread_time)(_ns)?\b")
 WITHOUT_TRIO = {
     "garbage.py": "processor time, to find a calm moment",
-    "piece_download.py": "runs in a process of its own",
-    "piece_hub.py": "runs in a process of its own",
+    "download.py": "runs in a process of its own",
+    "hub_sender.py": "runs in a process of its own",
     "prompt_process.py": "runs in a process of its own",
 }
-USE_TRIOS_CLOCK = ("base", "topology", "planning", "wire", "mesh", "serving", "api")
+USE_TRIOS_CLOCK = ("base", "topology", "planning", "wire", "mesh", "serving", "api", "models/transfer")
 """Packages whose code runs in the agent's event loop. Other packages contain runners, blocking code and tools."""
 
 

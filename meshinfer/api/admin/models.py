@@ -46,7 +46,7 @@ from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name, resolve
 from meshinfer.models.ollama_names import models_named, ollama_id
-from meshinfer.models.other_stores import FoundModel, find_model, not_stored
+from meshinfer.models.sources.other_stores import FoundModel, find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
 

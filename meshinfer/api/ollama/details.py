@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 
 _AFFINE = re.compile(r"q(\d+)g(\d+)")

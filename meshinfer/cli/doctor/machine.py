@@ -172,7 +172,7 @@ def wsl() -> Finding | None:
 
 def hub() -> list[Finding]:
     """Whether models can be downloaded, and this machine's clock by that of the hub."""
-    from meshinfer.models.download import open_client  # noqa: PLC0415 - the hub's library takes half a second
+    from meshinfer.models.sources.http_download import open_client  # noqa: PLC0415 - the hub's library takes half a second
     from meshinfer.models.sources.hub_errors import endpoint, hub_errors  # noqa: PLC0415
 
     try:

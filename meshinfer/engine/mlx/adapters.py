@@ -1,4 +1,4 @@
-"""Applies the LoRA adapter that is stored with a model (`models.adapters`), lazily.
+"""Applies the LoRA adapter that is stored with a model (`models.formats.adapters`), lazily.
 
 An adapted module computes `W x + scale · B A x` with mlx-lm's layers, so `W` stays as it is, also if it is quantised. DoRA
 scales each output afterwards. Tensors that were trained as a whole, such as norms or the LM head, replace the model's.
@@ -21,7 +21,7 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.gguf.blocks import to_float32
 from meshinfer.engine.mlx.gguf.layers import BLOCKS, BlockLayer, BlockLinear
-from meshinfer.models.adapters import ADAPTER, STORED_ADAPTER, AdapterSettings
+from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER, AdapterSettings
 
 _ROLES = {
     "lora_a": "a", "lora_A.weight": "a", "lora_embedding_A": "a",

@@ -38,10 +38,10 @@ from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
 from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_uses, unchanged_tensors
-from meshinfer.models.adapters import ADAPTER
-from meshinfer.models.context import longest_context
 from meshinfer.models.digests import digest_of
-from meshinfer.models.own_code import code_files
+from meshinfer.models.formats.adapters import ADAPTER
+from meshinfer.models.formats.config import longest_context
+from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 

@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import ComputeDevice, Engine, EngineStage, Sampler
 from meshinfer.engine.mlx.platform import Platform, prepare_process
-from meshinfer.models.context import longest_context
-from meshinfer.models.filenames import CONFIG
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.config import longest_context, read_json
+from meshinfer.models.formats.filenames import CONFIG
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId

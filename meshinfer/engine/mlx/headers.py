@@ -1,7 +1,7 @@
 """Checks the safetensors headers of a whole model before MLX maps its files.
 
 MLX does not check them, and files may have changed since the store checked them. So this runs each time that a model is
-opened. The checks themselves are in `models.weight_files`, which also tells which files are the model's weights.
+opened. The checks themselves are in `models.formats.weight_files`, which also tells which files are the model's weights.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.filenames import CONFIG, WEIGHTS_PATTERN, is_weights
-from meshinfer.models.json_file import plain_text
-from meshinfer.models.weight_files import WeightFiles, find_weight_files
+from meshinfer.models.formats.config import plain_text
+from meshinfer.models.formats.filenames import CONFIG, WEIGHTS_PATTERN, is_weights
+from meshinfer.models.formats.weight_files import WeightFiles, find_weight_files
 
 
 def checked_weights(directory: Path) -> WeightFiles:

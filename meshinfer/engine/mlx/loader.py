@@ -49,11 +49,11 @@ from meshinfer.engine.mlx.tensor_uses import (
     tensors_behind,
     unchanged_tensors,
 )
-from meshinfer.models.adapters import ADAPTER, STORED_ADAPTER
-from meshinfer.models.filenames import CONFIG, STORED_RANGES, missing_shards
-from meshinfer.models.json_file import read_json
-from meshinfer.models.own_code import called, check_code, is_trusted
-from meshinfer.models.runnable import check_config
+from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
+from meshinfer.models.formats.own_code import called, check_code, is_trusted
+from meshinfer.models.formats.runnable import check_config
 
 LoadObserver = Callable[[int, int, int], None]
 """Called with (loaded bytes, total bytes, bytes of the next layer) before the first layer and after each one."""

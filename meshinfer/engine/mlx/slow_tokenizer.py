@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.models.filenames import CONFIG, TOKENIZER
-from meshinfer.models.own_code import is_trusted, needs_code
+from meshinfer.models.formats.filenames import CONFIG, TOKENIZER
+from meshinfer.models.formats.own_code import is_trusted, needs_code
 from meshinfer.system.files import write_atomically
 
 if TYPE_CHECKING:

@@ -45,7 +45,7 @@ from meshinfer.engine.mlx.platform import Platform, uses_gpu_path
 from meshinfer.engine.mlx.repeat import Clock, Times, repeat
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.engine.mlx.stage import Stage
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 from meshinfer.system.cpu import waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed, engine_kind

@@ -21,9 +21,9 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.base.threads import pause
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.tensor_group import Division
+from meshinfer.models.formats.safetensors import read_header, read_tensor_headers
 from meshinfer.models.pieces import UNUSED, joined
-from meshinfer.models.stored_ranges import StoredRanges, read_stored_ranges
-from meshinfer.models.tensors import read_header, read_tensor_headers
+from meshinfer.models.stored_pieces import StoredRanges, read_stored_ranges
 
 FileTensor = tuple[str, str]
 """A tensor in a file: (file name, name of the tensor)."""

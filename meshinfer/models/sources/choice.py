@@ -12,23 +12,23 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.models.adapters import ADAPTER_CONFIG, is_adapter_alone
 from meshinfer.models.catalogue import SMOLLM2_ID, parse_model_name, resolve
-from meshinfer.models.filenames import CONFIG, SHARD, is_weights
-from meshinfer.models.gguf_parts import gguf_models_in, is_gguf, name_of_whole
-from meshinfer.models.hub_address import HUB_PREFIXES
+from meshinfer.models.formats.adapters import ADAPTER_CONFIG, is_adapter_alone
+from meshinfer.models.formats.filenames import CONFIG, SHARD, is_weights
+from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole
+from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.ollama_names import ollama_id
-from meshinfer.models.ollama_store import OllamaModel, models_in, read_manifest
-from meshinfer.models.other_stores import find_model
-from meshinfer.models.sources import Source
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
 from meshinfer.models.sources.gguf import GgufSource
+from meshinfer.models.sources.hub_address import HUB_PREFIXES
+from meshinfer.models.sources.interface import Source
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
+from meshinfer.models.sources.ollama_store import OllamaModel, models_in, read_manifest
+from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore
-from meshinfer.models.tensors import is_safetensors
 
 _REVISION = re.compile(r"/snapshots/[0-9a-f]{40}")
 

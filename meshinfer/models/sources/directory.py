@@ -14,7 +14,8 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
-from meshinfer.models.adapters import (
+from meshinfer.models.engine_jobs import complete_tokenizer
+from meshinfer.models.formats.adapters import (
     ADAPTER,
     ADAPTER_CONFIG,
     ADAPTER_FILES,
@@ -25,8 +26,8 @@ from meshinfer.models.adapters import (
     read_adapter,
     record_adapter,
 )
-from meshinfer.models.engine_jobs import complete_tokenizer
-from meshinfer.models.filenames import (
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import (
     CONFIG,
     TEMPLATES,
     TOKENIZER,
@@ -36,13 +37,12 @@ from meshinfer.models.filenames import (
     is_weights,
     stored_name,
 )
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.runnable import check_model, model_files, named_files
+from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.runnable import check_model, model_files, named_files
 from meshinfer.models.sources.local_files import make_plain, state_of, take_file
 from meshinfer.models.store import PartialModel
-from meshinfer.models.tensors import is_safetensors
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.disk import require_free
 from meshinfer.models.engine_jobs import convert_gguf
-from meshinfer.models.gguf_header import read_header
-from meshinfer.models.gguf_parts import gguf_parts
+from meshinfer.models.formats.gguf import gguf_parts, read_header
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.local_files import state_of

@@ -23,7 +23,7 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models import engine_jobs
-from meshinfer.models.adapters import (
+from meshinfer.models.formats.adapters import (
     ADAPTER_CONFIG,
     ADAPTER_FILES,
     base_named_by,
@@ -31,15 +31,23 @@ from meshinfer.models.adapters import (
     is_adapter_alone,
     read_adapter,
 )
-from meshinfer.models.download import open_client
-from meshinfer.models.download_rate import MeasuredDownload
-from meshinfer.models.filenames import CONFIG, KINDS, TOKENIZER, WEIGHTS_INDEX, is_model_file, is_text_file, is_weights
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import (
+    CONFIG,
+    KINDS,
+    TOKENIZER,
+    WEIGHTS_INDEX,
+    is_model_file,
+    is_text_file,
+    is_weights,
+)
+from meshinfer.models.formats.own_code import is_code, needs_code
+from meshinfer.models.formats.runnable import check_config, check_model, check_names
+from meshinfer.models.formats.safetensors import read_weight_map
+from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.other_stores import newest_snapshot
-from meshinfer.models.own_code import is_code, needs_code
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.runnable import check_config, check_model, check_names
+from meshinfer.models.pull_notes import MeasuredDownload
 from meshinfer.models.sources.directory import (
     BaseModel,
     FindBase,
@@ -49,13 +57,13 @@ from meshinfer.models.sources.directory import (
     take_adapter,
     take_directory,
 )
+from meshinfer.models.sources.http_download import open_client
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
 from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
 from meshinfer.models.sources.local_files import blob_digest
+from meshinfer.models.sources.other_stores import newest_snapshot
 from meshinfer.models.store import PartialModel
-from meshinfer.models.tensors import read_weight_map
-from meshinfer.models.weight_files import weight_files_by_name
 from meshinfer.system.files import clone
 
 

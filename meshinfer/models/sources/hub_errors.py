@@ -18,8 +18,8 @@ from huggingface_hub.errors import (
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
-from meshinfer.models.download import BUSY, asked_pause, busy_reason, one_line, web_page, without_login
-from meshinfer.models.hub_address import hf_command
+from meshinfer.models.sources.http_download import BUSY, asked_pause, busy_reason, one_line, web_page, without_login
+from meshinfer.models.sources.hub_address import hf_command
 
 ELSEWHERE = "pull from a directory, or from another node of the mesh while `meshinfer up` runs here"
 _TOKEN_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")

@@ -12,11 +12,11 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models import engine_jobs
-from meshinfer.models.filenames import CONFIG, SHARD, gguf_type
-from meshinfer.models.gguf_header import read_header
-from meshinfer.models.hub_address import TAKEN_TYPES
+from meshinfer.models.formats.filenames import CONFIG, SHARD, gguf_type
+from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
+from meshinfer.models.sources.hub_address import TAKEN_TYPES
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard

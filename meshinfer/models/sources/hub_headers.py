@@ -15,11 +15,11 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models import engine_jobs
-from meshinfer.models.adapters import has_adapter, is_adapter_alone
 from meshinfer.models.digests import joint_digest
-from meshinfer.models.download import open_client
-from meshinfer.models.filenames import is_weights
+from meshinfer.models.formats.adapters import has_adapter, is_adapter_alone
+from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.http_download import open_client
 from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import describe_gguf, gguf_files

@@ -13,7 +13,7 @@ from huggingface_hub import constants, hf_hub_url
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import read_range
-from meshinfer.models.filenames import is_weights
+from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.pieces import Piece, piece_buffer
 from meshinfer.models.sources.hub_errors import endpoint, hub_errors
 from meshinfer.models.sources.hub_repository import open_hub_client

@@ -1,6 +1,6 @@
 """Lists and fetches the files of a repository of the Hugging Face hub.
 
-The hub's library lists the files and handles HF_TOKEN, HF_ENDPOINT, HF_HUB_OFFLINE and its cache. `models.download`
+The hub's library lists the files and handles HF_TOKEN, HF_ENDPOINT, HF_HUB_OFFLINE and its cache. `models.sources.http_download`
 transfers the files, because it resumes after a kill and the library does not.
 """
 
@@ -25,10 +25,14 @@ from huggingface_hub.utils import build_hf_headers
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
-from meshinfer.models.adapters import ADAPTER_CONFIG
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
-from meshinfer.models.download import (
+from meshinfer.models.formats.adapters import ADAPTER_CONFIG
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.safetensors import MAX_HEADER_BYTES
+from meshinfer.models.progress import ProgressObserver, Stopped
+from meshinfer.models.pull_notes import MeasuredDownload
+from meshinfer.models.sources.http_download import (
     BUSY,
     MAX_PAUSE_SECONDS,
     SILENCE_SECONDS,
@@ -39,13 +43,9 @@ from meshinfer.models.download import (
     open_client,
     pause,
 )
-from meshinfer.models.download_rate import MeasuredDownload
-from meshinfer.models.filenames import CONFIG
-from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint, hub_answers, hub_errors
 from meshinfer.models.sources.local_files import take_file
 from meshinfer.models.store import PartialModel
-from meshinfer.models.tensors import MAX_HEADER_BYTES
 
 MAIN = "main"
 """The hub's name for the newest revision."""

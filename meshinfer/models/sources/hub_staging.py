@@ -10,21 +10,21 @@ from collections.abc import Collection
 
 from meshinfer.base.errors import BadInput, CorruptModel, Refused
 from meshinfer.base.ids import ModelId
-from meshinfer.models.adapters import has_adapter
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.filenames import TOKENIZER, is_weights, stored_name
-from meshinfer.models.own_code import is_code
+from meshinfer.models.formats.adapters import has_adapter
+from meshinfer.models.formats.filenames import TOKENIZER, is_weights, stored_name
+from meshinfer.models.formats.own_code import is_code
+from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.parts import read_description, write_description
 from meshinfer.models.pieces import PieceIndex, divide, with_checksums
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.runnable import named_files
-from meshinfer.models.shared_files import read_uses
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import gguf_files
 from meshinfer.models.sources.hub_headers import headers_of
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.staged_files import INDEX, SOURCE
 from meshinfer.models.store import ModelStore, PartialModel
+from meshinfer.models.stored_pieces import read_uses
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 

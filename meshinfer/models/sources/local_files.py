@@ -19,9 +19,9 @@ from pathlib import Path
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
-from meshinfer.models.json_file import plain_text
-from meshinfer.models.other_stores import lm_studio_folders
+from meshinfer.models.formats.config import plain_text
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
+from meshinfer.models.sources.other_stores import lm_studio_folders
 from meshinfer.models.store import PartialModel
 from meshinfer.system.files import clone, link
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.json_file import read_json, write_json
+from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.ollama_store import OllamaModel
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.sources.local_files import state_of
+from meshinfer.models.sources.ollama_store import OllamaModel
 from meshinfer.models.store import PartialModel
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p")

@@ -33,9 +33,9 @@ from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
-from meshinfer.models.download import download, one_line, open_client, without_login
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
+from meshinfer.models.sources.http_download import download, one_line, open_client, without_login
 from meshinfer.models.store import PartialModel
 from meshinfer.system.files import sizes_below
 from meshinfer.system.processes import wait_watched, without_secrets

@@ -1,1 +1,5 @@
-"""Transfers of model files between nodes."""
+"""Transfers model files between nodes.
+
+`exchange` fetches and serves pieces. They travel over direct channels (`download`), or in control messages (`chunks`)
+if no holder can be dialled. `whole_files` stores a complete copy, and `text_cache` only a tokenizer.
+"""

@@ -1,6 +1,6 @@
 """Provides model files, from this node's store or from a peer, so that one node that has pulled a model is enough.
 
-A node that gets a seat of a model that it does not have fetches what its layers need first (`piece_exchange`). An origin without the
+A node that gets a seat of a model that it does not have fetches what its layers need first (`models.transfer.exchange`). An origin without the
 model fetches only its tokenizer. Both check the files against the digests that the peer announced, and the model's own
 digest must be the one in the placement.
 """
@@ -19,19 +19,19 @@ from meshinfer.base.errors import CorruptModel, DeadlineExceeded, PeerLost, Prot
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
-from meshinfer.models.filenames import PIECES
-from meshinfer.models.other_stores import find_model
-from meshinfer.models.own_code import is_code
+from meshinfer.models.formats.filenames import PIECES
+from meshinfer.models.formats.own_code import is_code
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
-from meshinfer.models.sources.peer import cancellable, fetch_from_peer
+from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
-from meshinfer.models.text_cache import TextCache
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
+from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
+from meshinfer.models.transfer.text_cache import TextCache
+from meshinfer.models.transfer.whole_files import cancellable, fetch_from_peer
 from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.model_files.piece_exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.serving.model_files.transfers import Transfer, Transfers
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Call, Transport

@@ -1,4 +1,4 @@
-"""The pulls of models that clients of this node asked for.
+"""The pulls that clients of this node have requested, and the cancellation of pulls on other nodes.
 
 Several clients may follow the same pull. It is cancelled when the last of them leaves, unless it was begun for the
 background. What has arrived is kept, and the next pull continues.
@@ -13,14 +13,19 @@ from contextlib import asynccontextmanager
 import trio
 
 from meshinfer.base.errors import MeshinferError, NodeLeaving, Refused
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.progress import Progress, Stopped
 from meshinfer.serving.model_files.transfers import Transfer, Transfers
+from meshinfer.transport.base import Call, Transport
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import CANCEL_PULL, ModelInfoRequest, PullCancelled
 
 log = logging.getLogger(__name__)
 
 Get = Callable[[ModelId, Callable[[Progress], None]], Awaitable[None]]
 """Gets a model to this node, from wherever it is."""
+CALL_SECONDS = 10.0
+"""The process of a pull has five seconds to stop."""
 
 
 class Pull(Transfer):
@@ -127,3 +132,20 @@ class Pulls:
             is_told = error is None or pull.scope.cancelled_caught or not pull.in_background
             if is_told and self._by_model.get(pull.model_id) is pull:
                 del self._by_model[pull.model_id]
+
+
+class RemotePulls:
+    """Cancels pulls of other nodes, and those of this node when another one asks."""
+
+    def __init__(self, transport: Transport, call: Call, own: Pulls) -> None:
+        self._call, self._own = call, own
+        transport.serve(CANCEL_PULL, self._on_request)
+
+    async def cancel(self, model_id: ModelId, node_id: NodeId) -> bool:
+        """End the pull of `model_id` on another node. False if its agent runs none."""
+        answer = await self._call(node_id, CANCEL_PULL, encode(ModelInfoRequest(model_id)), CALL_SECONDS)
+        return decode(PullCancelled, answer).was_running
+
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(PullCancelled(await self._own.cancel(decode(ModelInfoRequest, payload).model_id)))

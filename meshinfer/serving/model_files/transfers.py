@@ -9,8 +9,7 @@ from typing import TypeVar
 import trio
 
 from meshinfer.base.ids import ModelId
-from meshinfer.models.progress import Progress
-from meshinfer.models.transfer_meter import TransferMeter
+from meshinfer.models.progress import Progress, TransferMeter
 from meshinfer.topology.card import TransferReport
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
 
-from meshinfer.models.filenames import FORMATS_USED
+from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.system.processes import (
     MessageSocket,
 )

@@ -11,7 +11,7 @@ import os
 import sys
 from typing import Any
 
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 TOLERANCE = 1e-3
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import mlx.core as mx
 
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 from meshinfer.topology.speed import BLOCK_KINDS
 from meshinfer.wire.speed_probe import packing_of
 

@@ -24,8 +24,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.mlx.gguf.architectures import ARCHITECTURES, Architecture, architecture_of, integer
 from meshinfer.engine.mlx.gguf.tensors import ROPE_FACTORS, GgufTensors
 from meshinfer.engine.mlx.gguf.tokenizer import CONTROL_TOKEN, tokenizer_of
-from meshinfer.models.gguf_header import TENSOR_TYPES, GgufHeader, read_header
-from meshinfer.models.gguf_parts import gguf_parts
+from meshinfer.models.formats.gguf import TENSOR_TYPES, GgufHeader, gguf_parts, read_header
 from meshinfer.system.files import sync
 
 SUPPORTED_ARCHITECTURES = tuple(ARCHITECTURES)

@@ -19,7 +19,7 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
 from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, scale_bytes, to_float32, to_mlx
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.models.gguf_header import BLOCK_SIZES
+from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 BLOCKS = "gguf_blocks"
 """Setting of `config.json`: the type of blocks of each layer that has some, by the layer's path."""

@@ -27,8 +27,8 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.engine.mlx.gguf.architectures import Architecture
 from meshinfer.engine.mlx.gguf.blocks import packing, to_mlx
 from meshinfer.engine.mlx.gguf.layers import BLOCKS, UNUSED
-from meshinfer.models.gguf_header import BLOCK_SIZES, TENSOR_TYPES, GgufHeader, kind_of
-from meshinfer.models.tensors import TensorHeader
+from meshinfer.models.formats.gguf import BLOCK_SIZES, TENSOR_TYPES, GgufHeader, kind_of
+from meshinfer.models.formats.safetensors import TensorHeader
 from meshinfer.system.files import DISK_BLOCK_BYTES, copy_range, sync
 
 ROPE_FACTORS = "rope_freqs.weight"

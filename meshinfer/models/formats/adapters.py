@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.models.filenames import CONFIG, WEIGHTS_INDEX, is_weights
-from meshinfer.models.json_file import read_json, write_json
-from meshinfer.models.tensors import read_tensor_headers, read_weight_map
+from meshinfer.models.formats.config import read_json, write_json
+from meshinfer.models.formats.filenames import CONFIG, WEIGHTS_INDEX, is_weights
+from meshinfer.models.formats.safetensors import read_tensor_headers, read_weight_map
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_FILES = ("adapters.safetensors", "adapter_model.safetensors")

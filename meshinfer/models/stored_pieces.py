@@ -7,14 +7,16 @@ verified and in the page cache.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+import msgspec
+
 from meshinfer.base.errors import CorruptModel, ProtocolError
-from meshinfer.models.divided_tensors import read_range
-from meshinfer.models.filenames import PIECES, TENSOR_USES
+from meshinfer.models.divided_tensors import DividedTensor, read_range
+from meshinfer.models.formats.filenames import PIECES, STORED_RANGES, TENSOR_USES
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, PieceIndex, TensorUse, check_index, make_index
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.system.files import write_atomically
@@ -107,3 +109,27 @@ def read_index(directory: Path, info: ModelInfo) -> PieceIndex | None:
     except (OSError, ProtocolError):
         return None
     return index
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRanges:
+    """The list in the directory of a part that limits what the engine may read (`models.parts`)."""
+
+    ranges: Mapping[str, Sequence[tuple[int, int]]]
+    """Sorted ranges of bytes, as in grouped files (`models.divided_tensors`)."""
+    divided: Mapping[str, Sequence[DividedTensor]] = field(default_factory=dict)
+    is_grouped: bool = False
+    """Whether the files are grouped."""
+
+    def write(self, directory: Path, new: Path) -> None:
+        """Replace the list in `directory`. `new` is a path for a temporary file."""
+        new.write_bytes(msgspec.json.encode(self))
+        new.replace(directory / STORED_RANGES)
+
+
+def read_stored_ranges(directory: Path) -> StoredRanges | None:
+    """The list in `directory`; None if the model is there as a whole."""
+    try:
+        return msgspec.json.decode((directory / STORED_RANGES).read_bytes(), type=StoredRanges)
+    except FileNotFoundError:
+        return None

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from meshinfer.base.errors import BadInput
-from meshinfer.models.filenames import gguf_type
+from meshinfer.models.formats.filenames import gguf_type
 
 _HUB_HOSTS = ("huggingface.co", "www.huggingface.co", "hf.co")
 HUB_PREFIXES = tuple(f"{host}/" for host in _HUB_HOSTS)

@@ -1,4 +1,7 @@
-"""Reads the header of a GGUF file: metadata, and names, types and shapes of its tensors. Every number in it is checked."""
+"""GGUF files: recognises them, finds the files of a model that llama.cpp's `gguf-split` has split, and reads headers.
+
+A header has the metadata, and the names, types and shapes of the tensors. Every number in it is checked.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from meshinfer.base.errors import CorruptModel
+from meshinfer.models.formats.filenames import SHARD, missing_shards
 
 # type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
@@ -136,3 +140,53 @@ class _Reader:
         if kind not in _SCALARS:
             raise CorruptModel(f"{self._source} has metadata of an unknown type {kind}", expected="a GGUF file")
         return self.number(_SCALARS[kind])
+
+
+def is_gguf(path: Path) -> bool:
+    """Whether `path` is a file that begins like a GGUF file, whatever its name."""
+    try:
+        if not path.is_file():
+            return False
+        with path.open("rb") as file:
+            return file.read(4) == b"GGUF"
+    except (OSError, ValueError):
+        return False
+
+
+def gguf_models_in(directory: Path) -> list[Path]:
+    """One file of each GGUF model in `directory`, without image projectors and unfinished downloads."""
+    first: dict[str, Path] = {}
+    for path in sorted(directory.iterdir()):
+        name = path.name.casefold()
+        if "mmproj" not in name and not name.endswith((".part", ".partial", ".incomplete")) and is_gguf(path):
+            first.setdefault(name_of_whole(path), path)
+    return list(first.values())
+
+
+def name_of_whole(file: Path) -> str:
+    """The file's name without its ending and the number of its part."""
+    match = SHARD.fullmatch(file.name)
+    return match[1] if match else file.stem if file.suffix[1:].isalpha() else file.name
+
+
+def gguf_parts(file: Path) -> tuple[Path, ...]:
+    """All files of the model of which `file` is one, in order; only `file` if its name has no number.
+
+    Raises:
+        CorruptModel: a part is missing.
+    """
+    match = SHARD.fullmatch(file.name)
+    if match is None:
+        return (file,)
+    stem, _, count, kind = match.groups()
+    names = sorted(path.name for path in file.parent.iterdir() if path.name.startswith(f"{stem}-") and path.is_file())
+    parts = [
+        name for name in names if (one := SHARD.fullmatch(name)) and (one[1], one[3], one[4]) == (stem, count, kind)
+    ]
+    if missing := missing_shards(parts):
+        raise CorruptModel(
+            f"{file.name} is one of {int(count)} parts, and {file.parent / missing[0]} is missing",
+            expected="all parts in one directory",
+            do="fetch the missing parts",
+        )
+    return tuple(file.parent / name for name in parts)

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.filenames import WEIGHTS_INDEX, missing_shards
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import WEIGHTS_INDEX, missing_shards
 
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the reference implementation."""

@@ -25,9 +25,9 @@ from meshinfer.models.digests import digest_of, joint_digest, sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.engine_jobs import describe as describe_in_engine
-from meshinfer.models.filenames import WEIGHTS_PATTERN, is_weights
+from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_weights
+from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.manifest import check_info, files_digest
-from meshinfer.models.own_code import code_files
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore, PartialModel

@@ -9,7 +9,7 @@ from pathlib import Path
 from meshinfer.base.errors import UnknownModel
 from meshinfer.models.divided_tensors import DividedTensor, read_range, tensors_of_pieces
 from meshinfer.models.pieces import bits_of, numbers_in, piece_buffer
-from meshinfer.models.shared_files import StoredPieces
+from meshinfer.models.stored_pieces import StoredPieces
 from meshinfer.transport.piece_channel import ReadPiece
 
 

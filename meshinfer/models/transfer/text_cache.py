@@ -20,8 +20,8 @@ import trio
 from meshinfer.models.disk import directory_name, disk_errors, publish_directory, require_free
 from meshinfer.models.manifest import check_info, files_digest, text_files
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.peer import fetch_files
 from meshinfer.models.transfer.chunks import ReadChunk
+from meshinfer.models.transfer.whole_files import fetch_files
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 

@@ -15,9 +15,9 @@ from meshinfer.base.ids import NodeId
 from meshinfer.models.disk import disk_errors
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, numbers_in
-from meshinfer.serving.model_files.piece_files import PieceFiles
-from meshinfer.serving.model_files.piece_hub import HubSender
-from meshinfer.serving.model_files.piece_queue import PieceQueue
+from meshinfer.models.transfer.hub_sender import HubSender
+from meshinfer.models.transfer.piece_files import PieceFiles
+from meshinfer.models.transfer.piece_queue import PieceQueue
 from meshinfer.transport.piece_channel import PieceChannel, PieceServer
 from meshinfer.wire.messages import ChannelOffer
 

@@ -1,7 +1,7 @@
 """Names of files that can belong to a model: an allow-list of patterns.
 
 The list contains what mlx-lm reads (safetensors, JSON, templates, vocabularies) and nothing that can run code: pickled
-weights never enter a store, and Python files only with a model that needs them (`models.own_code`). A name starts with a
+weights never enter a store, and Python files only with a model that needs them (`models.formats.own_code`). A name starts with a
 letter or digit and has no slash, except below `additional_chat_templates`, so it cannot lead out of the model's directory.
 """
 
@@ -75,7 +75,7 @@ _PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
 def is_model_file(name: str) -> bool:
     """Whether a file of this name, relative to the model's directory, can belong to a model.
 
-    For weights, `models.weight_files` decides which of them do.
+    For weights, `models.formats.weight_files` decides which of them do.
     """
     directory, _, own = name.rpartition("/")
     if directory:

@@ -16,7 +16,7 @@ from meshinfer.base.errors import CorruptModel, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece
-from meshinfer.serving.model_files.piece_queue import PieceQueue
+from meshinfer.models.transfer.piece_queue import PieceQueue
 
 MEASURE_SECONDS = 5.0
 """Rates are measured over this time."""

@@ -29,9 +29,8 @@ from meshinfer.base.threads import pause
 from meshinfer.base.units import MIB
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of
-from meshinfer.serving.model_files.piece_download import DownloadOutcome, Holder, PieceTransfers, RunningDownload
-from meshinfer.serving.model_files.piece_files import PieceFiles
-from meshinfer.serving.model_files.piece_messages import (
+from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceTransfers, RunningDownload
+from meshinfer.models.transfer.messages import (
     ANSWERS,
     REQUESTS,
     Begin,
@@ -42,6 +41,7 @@ from meshinfer.serving.model_files.piece_messages import (
     StartDownload,
     StopDownload,
 )
+from meshinfer.models.transfer.piece_files import PieceFiles
 from meshinfer.system.priority import set_session_nice
 from meshinfer.system.processes import (
     SOCKET_ARGUMENT,
@@ -148,7 +148,7 @@ class PieceProcess(PieceTransfers):
 
     def _start(self) -> MessageSocket:
         self._process, (ours,) = start_child(
-            module_command("meshinfer.serving.model_files.piece_worker", SOCKET_ARGUMENT),
+            module_command("meshinfer.models.transfer.worker", SOCKET_ARGUMENT),
             sockets=1,
             stdout=subprocess.DEVNULL,
             cwd=tempfile.gettempdir(),

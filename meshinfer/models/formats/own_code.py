@@ -19,8 +19,8 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.filenames import CONFIG, MANIFEST, TOKENIZER
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import CONFIG, MANIFEST, TOKENIZER
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.system.files import write_atomically
 

@@ -1,4 +1,4 @@
-"""The process that sends and downloads pieces. `piece_process` starts it, and says why it exists."""
+"""The process that sends and downloads pieces. `process` starts it, and says why it exists."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.models.parts import ModelPart, read_description
 from meshinfer.models.pieces import MAX_INDEX_BYTES, numbers_in
-from meshinfer.serving.model_files.piece_download import Download, PieceTransfers
-from meshinfer.serving.model_files.piece_messages import (
+from meshinfer.models.transfer.download import Download, PieceTransfers
+from meshinfer.models.transfer.messages import (
     ANSWERS,
     REQUESTS,
     Begin,

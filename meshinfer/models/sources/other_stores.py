@@ -14,12 +14,12 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import parse_model_name
-from meshinfer.models.filenames import CONFIG, gguf_type, is_weights, missing_shards
-from meshinfer.models.gguf_parts import gguf_models_in, gguf_parts, name_of_whole
-from meshinfer.models.json_file import read_json
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import CONFIG, gguf_type, is_weights, missing_shards
+from meshinfer.models.formats.gguf import gguf_models_in, gguf_parts, name_of_whole
+from meshinfer.models.formats.runnable import check_config, check_names, named_files
 from meshinfer.models.ollama_names import LATEST, id_part, ollama_id
-from meshinfer.models.ollama_store import ollama_models
-from meshinfer.models.runnable import check_config, check_names, named_files
+from meshinfer.models.sources.ollama_store import ollama_models
 from meshinfer.models.store import ModelStore
 
 OLLAMA, LM_STUDIO, HUB_CACHE = "Ollama", "LM Studio", "Hugging Face cache"

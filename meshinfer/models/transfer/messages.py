@@ -1,12 +1,12 @@
-"""The messages between the agent and the process that transfers pieces (`piece_process`, `piece_worker`)."""
+"""The messages between the agent and the process that transfers pieces (`process`, `worker`)."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.model_files.piece_download import Holder
-from meshinfer.serving.model_files.piece_files import PieceFiles
+from meshinfer.models.transfer.download import Holder
+from meshinfer.models.transfer.piece_files import PieceFiles
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.messages import ChannelOffer, Done
 from meshinfer.wire.runner_control import TakeConnection

@@ -2,8 +2,8 @@
 
     1. the nodes' cards name holders; each offers a direct channel and lists the pieces that it has
     2. the index of pieces is read from one of them, as a control message
-    3. the missing pieces are downloaded from all holders at once, verified and stored (`piece_download`)
-    4. if the holders are slow, the hub sends pieces too (`piece_hub`)
+    3. the missing pieces are downloaded from all holders at once, verified and stored (`download`)
+    4. if the holders are slow, the hub sends pieces too (`hub_sender`)
 
 If no holder can be dialled, for example because of a firewall, the pieces come in control messages, which is slow.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -20,11 +20,11 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, PeerLost, Refused, UnknownModel
+from meshinfer.base.errors import CorruptModel, DeadlineExceeded, MeshinferError, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.models.disk import disk_errors, require_free
-from meshinfer.models.filenames import PIECES
+from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import (
     MAX_INDEX_BYTES,
@@ -37,12 +37,11 @@ from meshinfer.models.pieces import (
     piece_buffer,
 )
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.shared_files import StoredPieces, read_piece
 from meshinfer.models.store import ModelStore
+from meshinfer.models.stored_pieces import StoredPieces, read_piece
 from meshinfer.models.transfer.chunks import FileRange, ReadChunk, ShortChunk, read_ranges
-from meshinfer.serving.model_files.piece_download import Holder, PieceTransfers
-from meshinfer.serving.model_files.piece_fetch import damaged, fetch_from_all, fetch_in_calls, refuse_damage
-from meshinfer.serving.model_files.piece_files import PieceFiles
+from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceTransfers
+from meshinfer.models.transfer.piece_files import PieceFiles
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
@@ -70,6 +69,9 @@ SPARE_FACTOR = 4
 """Such a copy may use a quarter of the free disk space."""
 TRIES = 4
 """Consecutive attempts without progress. The pauses between them take 3.5 s, enough for a Wi-Fi roam."""
+LOOK_SECONDS = 0.25
+SLOW_LOOK_SECONDS = 1.0
+"""The polling interval of a throttled download. Each poll costs the agent 3 ms, and delays a runner on the same core by as much."""
 
 
 class NotShared(MeshinferError):
@@ -434,3 +436,79 @@ def _sync(part: ModelPart) -> None:
         part.sync()
     except OSError as error:  # the pieces are checked again after the next start
         log.warning("the layers in %s could not be synced to disk: %s", part.root, error)
+
+
+async def fetch_from_all(
+    server: PieceTransfers,
+    holders: Sequence[Holder],
+    part: ModelPart,
+    pieces: Sequence[Piece],
+    report: Callable[[int], None],
+    network_share: Callable[[], float] = lambda: 1.0,
+) -> DownloadOutcome:
+    """Fetch pieces from all these nodes at once, as far as they have them.
+
+    `report` is called at least once a second with the number of bytes that have arrived. The engine's list of ranges is updated too.
+    `network_share` is called as often, and returns the share of the time in which to receive from now on.
+
+    Raises:
+        NoRoom, BadInput: the pieces cannot be stored.
+    """
+    download = server.download(holders, part, pieces, network_share())
+    download.start()
+    try:
+        is_over = False
+        while not is_over:
+            seconds = LOOK_SECONDS if download.network_share == 1 else SLOW_LOOK_SECONDS
+            is_over = await trio.to_thread.run_sync(
+                download.wait, seconds, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+            )
+            report(download.received_bytes)
+            download.network_share = network_share()
+            await trio.to_thread.run_sync(part.list_ranges)
+    finally:
+        download.stop()
+    return download.outcome()
+
+
+async def fetch_in_calls(
+    info: ModelInfo, part: ModelPart, pieces: Sequence[Piece], read_chunk: ReadChunk, report: Callable[[int], None]
+) -> None:
+    """Fetch pieces in control messages."""
+    waiting, data, arrived = deque(pieces), bytearray(), 0
+
+    async def collect(chunk: bytes) -> None:
+        nonlocal data, arrived
+        data += chunk
+        arrived += len(chunk)
+        report(arrived)
+        if len(data) == waiting[0].length:
+            with disk_errors(part.root):
+                is_right = await trio.to_thread.run_sync(part.write, waiting[0], [memoryview(data)])
+            if not is_right:
+                raise damaged(info, waiting[0], "the node that sends it")
+            data = bytearray()
+            waiting.popleft()
+
+    ranges = (FileRange(each.file, each.offset, each.offset + each.length, each.divided is not None) for each in pieces)
+    try:
+        await read_ranges(info, ranges, read_chunk, collect)
+    except ShortChunk as error:
+        raise damaged(info, waiting[0], "the node that sends it") from error
+
+
+def refuse_damage(
+    outcome: DownloadOutcome, part: ModelPart, offers: Sequence[Holder], called: Callable[[NodeId], str]
+) -> None:
+    """Raise CorruptModel for a piece that every node which has it sent damaged."""
+    for number, senders in outcome.damaged.items():
+        if all(holder.node_id in senders for holder in offers if number in numbers_in(holder.held, number + 1)):
+            raise damaged(part.info, part.index.pieces[number], ", ".join(map(called, senders)))
+
+
+def damaged(info: ModelInfo, piece: Piece, where: str) -> CorruptModel:
+    return CorruptModel(
+        f"{piece.file} of {info.card.model_id} is damaged on {where}",
+        expected="the bytes that were verified when it was stored",
+        do=f"`meshinfer models rm {info.card.model_id}` there, then pull it again",
+    )

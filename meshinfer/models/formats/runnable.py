@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.models.filenames import (
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import (
     CONFIG,
     TEMPLATES,
     TOKENIZER,
@@ -26,9 +27,8 @@ from meshinfer.models.filenames import (
     is_weights,
     stored_name,
 )
-from meshinfer.models.json_file import read_json
-from meshinfer.models.own_code import check_code, code_files, names_code
-from meshinfer.models.weight_files import find_weight_files
+from meshinfer.models.formats.own_code import check_code, code_files, names_code
+from meshinfer.models.formats.weight_files import find_weight_files
 
 _MODEL_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 """Restricted because it becomes part of a file name."""

@@ -20,8 +20,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.models.filenames import SHARD, is_model_file, is_weights, missing_shards
-from meshinfer.models.tensors import TensorHeader, check_index, read_header, read_tensor_headers, read_weight_map
+from meshinfer.models.formats.filenames import SHARD, is_model_file, is_weights, missing_shards
+from meshinfer.models.formats.safetensors import (
+    TensorHeader,
+    check_index,
+    read_header,
+    read_tensor_headers,
+    read_weight_map,
+)
 
 _COMPARED_BYTES = 16 * 1024 * 1024
 
