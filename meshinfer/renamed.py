@@ -311,6 +311,7 @@ RENAMED = {
     "serving.model_files.remote_pulls": "serving.model_files.pulls",
     "serving.model_files.shares": "serving.model_files.spreading",
     # classes and functions
+    "base.threads:end_with_a_starved_thread": "base.threads:exit_on_thread_resource_error",
     "models.sources.peer:CHUNK_BYTES": "models.transfer.chunks:CHUNK_BYTES",
     "models.sources.peer:ReadChunk": "models.transfer.chunks:ReadChunk",
     "serving.model_files.files:CHUNK_CALL_SECONDS": "models.transfer.chunks:CHUNK_CALL_SECONDS",

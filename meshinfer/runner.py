@@ -35,7 +35,7 @@ import msgspec
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
-from meshinfer.base.threads import end_with_a_starved_thread
+from meshinfer.base.threads import exit_on_thread_resource_error
 from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu
 from meshinfer.engine.mlx.platform import Platform, prepare_process
@@ -111,7 +111,7 @@ def main() -> None:
         spare_the_gpu()
     match given.command:
         case "seat":
-            end_with_a_starved_thread()
+            exit_on_thread_resource_error()
             be_seat(parent_socket(given.fd))
         case "describe":
             _job(lambda: _describe(given.directory, given.model_id, given.digest))

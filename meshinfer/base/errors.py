@@ -67,7 +67,7 @@ class OutOfMemory(NoRoom):
 
     code = "out_of_memory"
     peak_bytes = 0
-    """The most that the engine's arrays have taken; 0: not known."""
+    """Peak memory of the engine's arrays; 0 if unknown."""
 
 
 class NodeLeaving(MeshinferError):
@@ -77,7 +77,7 @@ class NodeLeaving(MeshinferError):
 
 
 class QueueFull(MeshinferError):
-    """The queue of requests is full. A place becomes free as soon as one of them ends."""
+    """The queue of requests is full. A slot becomes free as soon as one of them ends."""
 
     code = "queue_full"
 

@@ -1,8 +1,8 @@
 """Runs Python's garbage collector when the agent is idle, because a collection stops all threads.
 
 Most memory is freed by reference counts. Only objects that refer to each other wait for a collection, which takes 1 µs per object.
-By default Python collects all objects whenever many are new. With 512 streams that takes 0.13 s, in the middle of their answers.
-Here a busy agent collects only the newest objects, and all of them when few tasks run and little is computed.
+By default Python collects all objects whenever many are new. With 512 streams that takes 0.13 s, in the middle of their responses.
+Here a busy agent collects only the newest objects, and all of them when it has few tasks and a low CPU load.
 """
 
 from __future__ import annotations

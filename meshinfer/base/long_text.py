@@ -1,4 +1,4 @@
-"""Joins and encodes long texts without keeping Python's global lock. Pure.
+"""Joins and encodes long texts without holding the GIL throughout. Pure.
 
 `str.join` and `+=` copy a whole text in one step: 80 ms for 30 MB on a slow machine. One emoji makes the copy four times as large.
 """

@@ -23,16 +23,16 @@ def pause(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-def end_with_a_starved_thread() -> None:
+def exit_on_thread_resource_error() -> None:
     """Install a hook that exits the process when a thread ends because it got no memory or could not start a thread."""
     previous_hook = threading.excepthook
 
-    def exit_if_starved(error: threading.ExceptHookArgs) -> None:
-        is_starved = issubclass(error.exc_type, MemoryError) or "can't start new thread" in str(error.exc_value)
+    def exit_if_exhausted(error: threading.ExceptHookArgs) -> None:
+        is_exhausted = issubclass(error.exc_type, MemoryError) or "can't start new thread" in str(error.exc_value)
         try:
             previous_hook(error)
         finally:
-            if is_starved:
+            if is_exhausted:
                 os._exit(EXIT_CODE)
 
-    threading.excepthook = exit_if_starved
+    threading.excepthook = exit_if_exhausted

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 
 import trio
 
-_started_at: ContextVar[float] = ContextVar("beats_began", default=0.0)
+_started_at: ContextVar[float] = ContextVar("ticks_started_at", default=0.0)
 
 
 def begin_ticks() -> None:

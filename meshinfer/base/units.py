@@ -97,7 +97,7 @@ def parse_duration(text: str) -> float:
     """Seconds in `text`: `90`, `90s`, `30m`, `1.5h`, `1h30m`, `2d`.
 
     Raises:
-        BadInput: it is none.
+        BadInput: `text` is not a duration.
     """
     plain = text.strip().lower()
     if re.fullmatch(_NUMBER, plain):

@@ -1,7 +1,7 @@
-"""Pulls a model in a process of its own, so that downloading, hashing and the hub's library do not delay an agent.
+"""Pulls a model in a process of its own, so that downloading, hashing and the hub's library do not delay the agent.
 
 The process writes its progress to standard output, a JSON object per line, and at the end its result: `{"complete": id}` or
-`{"error": …}`. It stops when its standard input ends, so also when the agent is killed. The next pull continues.
+`{"error": …}`. It stops when its standard input ends, so also when the agent is killed. The next pull resumes the download.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from meshinfer.system.processes import (
 log = logging.getLogger(__name__)
 
 LINE_SECONDS = 0.5
-"""Interval of the lines about one step."""
+"""Minimum interval of progress lines within one step."""
 STOP_SECONDS = 5.0
-"""Time for the process to stop by itself. After a kill the next pull continues too, but its helpers run to their end."""
+"""Time for the process to stop before it is killed. A killed pull can be resumed too, but its own children keep running."""
 NICE = 10
 """Inference has priority over the hashing of files."""
 _AS_IT_IS = "--as-it-is"

@@ -1,4 +1,4 @@
-"""Finds this machine's NVIDIA GPUs, and decides which of them compute.
+"""Finds this machine's NVIDIA GPUs, and decides which of them to use.
 
 A GPU is used if all of this holds; otherwise `GpuChoice.unused` says what is missing:
 
@@ -42,7 +42,7 @@ _QUERY = "index,uuid,memory.total,memory.free,driver_version,compute_cap,name"
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One GPU, as nvidia-smi lists it. Numbers that it does not know are 0."""
+    """One GPU, as nvidia-smi lists it. Numbers that it does not report are 0."""
 
     index: int
     uuid: str
@@ -58,7 +58,7 @@ class Gpu:
 
 @dataclass(frozen=True, slots=True)
 class UnusedGpu:
-    """Why a GPU does not compute."""
+    """Why a GPU is not used."""
 
     text: str
     do: str = ""
@@ -67,7 +67,7 @@ class UnusedGpu:
 
 @dataclass(frozen=True, slots=True)
 class GpuChoice:
-    """The GPUs that compute, in the user's order, and why others do not."""
+    """The GPUs to use, in the user's order, and why others are not used."""
 
     used: tuple[Gpu, ...] = ()
     unused: tuple[UnusedGpu, ...] = ()
@@ -144,7 +144,7 @@ def is_gpu_name(word: str) -> bool:
 
 
 def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
-    """Decide which GPUs compute. `wanted` is the setting `gpus`. Blocks."""
+    """Decide which GPUs to use. `wanted` is the setting `gpus`. Blocks."""
     if not sys.platform.startswith("linux"):
         return GpuChoice()
     chooser, build = "the setting gpus", cuda_build()

@@ -1,7 +1,7 @@
 """RDMA over Thunderbolt between Macs: this machine's ports, and which of them leads to which other machine.
 
 A port's device is named after its network interface: `rdma_en2` for `en2`. MLX needs the Thunderbolt Bridge switched off and
-an IPv4 subnet for each cable. So two ports are connected if they are the only ones in a subnet. TLS channels tell nothing
+an IPv4 subnet for each cable. So two ports are connected if they are the only ones in a subnet. TLS channels reveal nothing
 about this, because they may use Wi-Fi or Ethernet.
 """
 

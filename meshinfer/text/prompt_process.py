@@ -1,8 +1,8 @@
 """The process that tokenises the prompts for one model: `python -m meshinfer.text.prompt_process FD…`.
 
-Its agent sends orders over the inherited sockets, each the name of a method, its arguments and its options, and gets
-`(True, result)` or `(False, error)`. After the order `load`, the methods of `TextModel` are orders. Each socket has one order at
-a time. The process ends when the agent closes one of them, and when it has had no order for a while.
+Its agent sends requests over the inherited sockets, each the name of a method, its arguments and its options, and gets
+`(True, result)` or `(False, error)`. After the request `load`, the methods of `TextModel` can be called. Each socket has one request at
+a time. The process ends when the agent closes one of them, and when it has had no request for a while.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _PromptServer:
-    """Answers the agent's orders, on one thread for each socket."""
+    """Serves the agent's requests, on one thread for each socket."""
 
     def __init__(self) -> None:
         self._model: TextModel | None = None
         self._last = time.monotonic()
-        """When an order last came or was answered."""
+        """Time of the last request or reply."""
 
     def wait_until_idle(self) -> None:
         while time.monotonic() - self._last < IDLE_SECONDS:

@@ -1,7 +1,7 @@
 """The text side of a model whose prompts are tokenised in a process of their own.
 
-`tokenizers` keeps Python's interpreter lock while it reads a vocabulary: 0.1 s for 49,000 tokens, 0.6 s for 128,000. In the
-agent, nothing else would run meanwhile, so all answers would pause. Tokens become text in the agent itself, from a table of
+`tokenizers` holds the GIL while it reads a vocabulary: 0.1 s for 49,000 tokens, 0.6 s for 128,000. In the
+agent, nothing else would run meanwhile, so all responses would pause. Tokens become text in the agent itself, from a table of
 the vocabulary: that happens for every token, and must not wait for another process.
 """
 
@@ -38,17 +38,17 @@ class _Ended(MeshinferError):
     def __init__(self) -> None:
         super().__init__(
             "the process that tokenises prompts has ended",
-            do="try again; if it happens again, look whether this machine has enough memory",
+            do="try again; if it happens again, check whether this machine has enough memory",
         )
 
 
 class _Pickler(pickle.Pickler):
-    """Writes values of any size, and lets other threads run at each of them."""
+    """Pickles values of any size, and lets other threads take the GIL between them."""
 
     def __init__(self, stream: BufferedRWPair) -> None:
         super().__init__(stream, protocol=5)
         self.fast = True
-        """Keep no table of what was written. It stops all threads whenever it grows, for 0.1 s with a million texts."""
+        """Disable pickle's memo. Resizing it holds the GIL, for 0.1 s with a million strings."""
 
     def persistent_id(self, obj: Any) -> tuple[str, ...] | None:
         if not isinstance(obj, str) or len(obj) <= STEP_CHARACTERS:
@@ -60,7 +60,7 @@ class PromptProcess:
     """One process of `prompt_process`. It ends when this object is not used any more."""
 
     def __init__(self) -> None:
-        """Start it. Raises MeshinferError if the system refuses."""
+        """Start the process. Raises MeshinferError if that fails."""
         self._free: queue.SimpleQueue[BufferedRWPair] = queue.SimpleQueue()
         command = module_command("meshinfer.text.prompt_process", SOCKET_ARGUMENT)
         try:
@@ -77,7 +77,7 @@ class PromptProcess:
         return self._process.returncode is None  # the thread that waits for it sets this
 
     def ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        """What the method `name` returns there. Blocks until then.
+        """Call the method `name` in the process, and return its result. Blocks.
 
         Raises:
             _Ended: the process has ended. Or any error of the method.
@@ -90,7 +90,7 @@ class PromptProcess:
         except (EOFError, OSError):
             raise _Ended from None
         except BaseException:
-            self._process.kill()  # it may have got half of the order
+            self._process.kill()  # it may have received half of the request
             raise
         finally:
             self._free.put(connection)
@@ -154,7 +154,7 @@ class TextProcesses:
         self._prepared: PromptProcess | None = None
 
     def prepare(self) -> None:
-        """Start the process for the first model, whose first answer then begins 0.2 s sooner."""
+        """Start the process for the first model, whose first response then begins 0.2 s sooner."""
         self._prepared = PromptProcess()
 
     def load(self, directory: Path) -> TextSide:

@@ -5,7 +5,7 @@ A node that listens on every interface (`0.0.0.0`) announces the address of each
     1  Ethernet, Wi-Fi, Thunderbolt
     2  VPNs: only other members of the VPN reach them
     3  bridges: a shared connection (`bridge100`, `br-lan`), or perhaps only virtual machines
-    4  link-local: all that two laptops have that are connected by a cable
+    4  link-local: the only addresses of two laptops that are connected by a cable
 
 Addresses that other machines cannot dial are left out: bridges to containers, further addresses of the loopback interface
 (WSL has 10.255.255.254 there), and loopback unless it was asked for or there is nothing else. An IPv6 link-local

@@ -6,7 +6,7 @@ connections (`transport.tls`).
 
 A caller may assume:
 - A connected peer has proved its node id and its knowledge of the mesh key.
-- `call` ends by its deadline: with the answer, with the error that the peer's handler raised, or
+- `call` ends by its deadline: with the reply, with the error that the peer's handler raised, or
   with `PeerLost` / `DeadlineExceeded`. Cancelling a call affects no other call.
 - `publish` is best effort: messages may be lost, repeated or reordered.
 - Events are delivered in the order in which they happened, and `PeerDisconnected` follows when all
@@ -26,7 +26,7 @@ from trio import TaskStatus
 from meshinfer.base.ids import NodeId
 
 MAX_GOSSIP_BYTES = 64 * 1024
-"""Limit for an announcement. Requests and answers of calls have the limit `wire.codec.MAX_MESSAGE_BYTES`."""
+"""Limit for an announcement. Requests and replies of calls have the limit `wire.codec.MAX_MESSAGE_BYTES`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +58,7 @@ TransportEvent = PeerConnected | PeerDisconnected | GossipReceived | KeyCopied
 Call = Callable[[NodeId, str, bytes, float], Awaitable[bytes]]
 """`Transport.call`, or `mesh.Mesh.call`, which connects first where needed."""
 Handler = Callable[[NodeId, bytes], Awaitable[bytes]]
-"""Takes the calling peer and the request; returns the answer, or raises a MeshinferError, which is sent to the caller."""
+"""Takes the calling peer and the request; returns the reply, or raises a MeshinferError, which is sent to the caller."""
 
 
 @dataclass(frozen=True, slots=True)

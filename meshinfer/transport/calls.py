@@ -12,7 +12,7 @@ caller keeps one open per peer. Every frame carries the number of its call:
 Two rules follow from measured behaviour of py-libp2p:
 - A write that is cancelled halfway breaks the whole connection. So callers never write: they queue their
   frame for the stream's only writer. A caller that gives up just forgets its call's number, and a late
-  answer is dropped.
+  reply is dropped.
 - A reader that pauses for 5 s is reset. So the reader never waits for a handler: each call runs in its own
   task, waits there for a free slot, and is refused when too many calls wait.
 
@@ -54,7 +54,7 @@ CALLS_AT_ONCE = 16
 """Limit for the running handlers of one peer's calls, and for the pending calls to one peer. A control call takes
 milliseconds, so 16 slots are enough."""
 CALLS_WAITING = 64
-"""Calls of one peer that may wait for a handler slot. Further calls are refused; they would time out before their turn."""
+"""Calls of one peer that may wait for a handler slot. Further calls are refused; they would time out in the queue."""
 HANDLER_SECONDS = 120.0
 """Time limit for a handler. No caller waits this long, so a handler that reaches the limit hangs."""
 MAX_METHOD_BYTES = 64
@@ -139,7 +139,7 @@ async def _write_all(stream: Stream, outbox: trio.MemoryReceiveChannel[bytes]) -
 
 @dataclass(eq=False, slots=True)
 class _PendingCall:
-    """A call that waits for its answer."""
+    """A call that waits for its reply."""
 
     settled: trio.Event = field(default_factory=trio.Event)
     answer: bytes = b""
@@ -187,7 +187,7 @@ class CallLine:
             self._outbox.close()
 
     async def call(self, method: str, payload: bytes) -> bytes:
-        """Call `method` and return the peer's answer. Cancelling this affects no other call.
+        """Call `method` and return the peer's reply. Cancelling this affects no other call.
 
         Raises:
             MeshinferError: the error that the peer's handler raised; PeerLost if the stream breaks.
@@ -253,7 +253,7 @@ def check_request(method: str, payload: bytes) -> None:
 
 
 class CallServer:
-    """Answers the calls of all peers with the registered handlers."""
+    """Serves the calls of all peers with the registered handlers."""
 
     def __init__(self, handlers: Mapping[str, Handler]) -> None:
         self._handlers = handlers
@@ -263,7 +263,7 @@ class CallServer:
         self.served = 0
 
     async def serve_stream(self, peer: NodeId, stream: Stream, handlers_nursery: trio.Nursery) -> None:
-        """Answer the calls that arrive on `stream` until it ends.
+        """Serve the calls that arrive on `stream` until it ends.
 
         Raises:
             ProtocolError, EOFError, or any error of the stream. The caller must reset the stream.

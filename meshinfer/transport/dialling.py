@@ -11,21 +11,21 @@ from meshinfer.wire.messages import ChannelOffer
 CONNECT_SECONDS = 1.5
 """Time limit for a TCP connection to one address, so that a dead address leaves time for the next one."""
 OWN_PORT_SECONDS = 0.5
-"""The same for the port of a runner whose agent's port leads there, too (`transport.shared_port`). Raising it delays channels
+"""The same limit for a runner that is also reachable through its agent's port (`transport.shared_port`). Raising it delays channels
 through a firewall; lowering it sends more of them through the agent's port, which costs nothing afterwards."""
 ANSWER_SECONDS = 2.0
 """Time limit for a TLS handshake: 10 ms on a LAN, plus one lost segment (retransmitted after 1 s). It is also the minimum
 time before a dial reports `Unanswered`. A firewall that lets nothing in drops packets without an answer; raising this makes
 clients wait longer in that case."""
 LOADING_ANSWER_SECONDS = 6.0
-"""The handshake limit for a runner that is loading layers: it may be silent for 5.25 s before its own agent gives it up."""
+"""The handshake limit for a runner that is loading layers: it may be silent for 5.25 s before its own agent declares it dead."""
 
 _UNANSWERED = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH})
 """ENETUNREACH is not among them: this machine's own kernel reports it while Wi-Fi has no address."""
 
 
 class Unanswered(PeerLost):
-    """Nothing came back, not even a refusal. The runner may be alive behind a blocked path, such as a firewall."""
+    """The dial got no response, not even a refusal. The runner may be alive behind a blocked path, such as a firewall."""
 
 
 def place(host: str, offer: ChannelOffer) -> str:

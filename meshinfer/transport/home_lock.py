@@ -123,7 +123,7 @@ def models_of(home: Path) -> Path | None:
 
 
 def _note(path: Path, text: str) -> None:
-    """Write a note, or warn: the agent can run without it, for example when the disk is full."""
+    """Write one of the files, or log a warning: the agent can run without it, for example when the disk is full."""
     try:
         path.write_text(f"{text}\n", errors="surrogateescape")
     except OSError as error:

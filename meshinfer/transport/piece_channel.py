@@ -45,15 +45,15 @@ MAX_PIECES = 65_536
 _BLOCK_BYTES = 256 * 1024
 """Pieces are received, verified and written in blocks of this size, which stay in the processor's cache."""
 _SLICE_BYTES = 32 * 1024
-"""A process with a low priority yields the processor after this much, which takes 0.1 ms. Otherwise Linux takes it away only at
+"""A process with a low priority yields the processor after this many bytes, which takes 0.1 ms. Otherwise Linux takes it away only at
 the next timer tick, up to 4 ms after a runner needs it."""
 QUEUED_BYTES = 128 * 1024
-"""How much may wait in front of the slowest part of the way, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
+"""Bytes that may queue at the bottleneck, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
 makes transfers slower if this machine is busy."""
 _COUNT = struct.Struct(">I")
 
 _MEASURED_BYTES = 4 * 1024 * 1024
-"""The rate is measured over this much, which takes 34 ms at 1 Gbit/s. Many pieces are smaller."""
+"""The rate is measured over this many bytes, which takes 34 ms at 1 Gbit/s. Many pieces are smaller."""
 
 ReadPiece = Callable[[int], memoryview]
 """Returns the piece with this number. The memory may be reused by the next call. Raises MeshinferError if it cannot."""
@@ -173,8 +173,8 @@ class PieceChannel:
     def receive(self, length: int, network_share: Callable[[], float] = lambda: 1.0) -> Iterator[memoryview]:
         """Receive the next piece, which has this length, in blocks. Each is valid until the next one.
 
-        `network_share` is asked after each block. If it is below 1, this waits in the rest of the time, and so does the sender:
-        answers then find a quiet network and processor after 2 ms at 1 Gbit/s.
+        `network_share` is called after each block. Below 1, the receiver sleeps for the rest of the time, which pauses the sender:
+        inference then has an idle network and processor within 2 ms at 1 Gbit/s.
 
         Raises:
             PeerLost: the other node cannot send it.
@@ -204,9 +204,9 @@ class PieceChannel:
             self._measured_bytes, self._measured_seconds = 0, 0.0
 
     def _keep_queues_short(self, bytes_per_second: float) -> None:
-        """Let the other node send no more at once than is needed for this rate, or one that is a quarter higher.
+        """Limit the receive window to what 1.25 times this rate needs, to avoid bufferbloat.
 
-        TCP itself sends more and more until a queue on the way is full, which is where other traffic then waits. Only Linux
+        By itself, TCP grows its window until a queue on the path is full, and other traffic then waits there. Only Linux
         can do this.
         """
         limit_receive_window(self._tls, 1.25 * bytes_per_second, QUEUED_BYTES)

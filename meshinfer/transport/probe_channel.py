@@ -78,7 +78,7 @@ PROBE_SECONDS = 15.0
 LAPSE_SECONDS = 10.0
 """An offer expires after this time."""
 MAX_SERVED = 4
-"""Probes that a node answers at once, each in a thread. More would distort each other's results."""
+"""Probes that a node serves at once, each in a thread. More would distort each other's results."""
 MAX_OFFERS = 64
 """Unused offers that are remembered."""
 _BLOCK_BYTES = 64 * KIB
@@ -201,7 +201,7 @@ class ProbeListener:
         Raises:
             PeerLost: no host answers, or the connection stalls or breaks.
             Refused: the offer was used or has expired.
-            ProtocolError: the answer is invalid.
+            ProtocolError: the reply is invalid.
         """
         del peer  # the offer's certificate identifies the peer
         work = partial(self._measure, offer, bulk_bytes)

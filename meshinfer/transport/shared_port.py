@@ -1,8 +1,8 @@
-"""Lets TLS channels arrive at the agent's own port, too: the only one that many firewalls let in.
+"""Lets TLS channels arrive at the agent's own port, too: the only one that many firewalls allow.
 
 Runners, probes and file transfers listen on ports of their own, where no busy agent delays a connection. A dialler that gets
-none there dials the agent's port and names the process that it wants in its TLS hello. The agent reads that name without
-taking a byte from the socket, and passes the whole socket on:
+none there dials the agent's port and names the process that it wants in its TLS hello. The agent peeks at that name without
+consuming a byte, and passes the whole socket on:
 
     dialler ── TLS hello for 3f2a….meshinfer ──▶ agent ── the socket ──▶ runner
 
@@ -23,13 +23,13 @@ from meshinfer.base.errors import Refused
 from meshinfer.transport.certificates import server_name
 
 Take = Callable[[socket.socket], Awaitable[None]]
-"""Takes over a connection. The socket is the callee's."""
+"""Takes over a connection. The callee owns the socket."""
 
 _TLS_HANDSHAKE, _CLIENT_HELLO, _SERVER_NAME = 0x16, 1, 0
 _LONGEST_HELLO = 8 * 1024
-"""Those of Python have 0.3 KB, or 1.8 KB with post-quantum keys."""
+"""Python's TLS hellos have 0.3 KB, or 1.8 KB with post-quantum keys."""
 _LOOK_AGAIN_SECONDS = 0.01
-"""Between two looks at a hello that has arrived in part."""
+"""Poll interval for a hello that has arrived only in part."""
 
 
 class SharedPort:

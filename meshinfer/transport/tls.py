@@ -15,7 +15,7 @@ dropped. An expected peer needs about 10 ms, so only thousands of connections a 
 **Two threads on one socket.** A reader and a writer must not call into the same OpenSSL state at once.
 Python versions differ: some do not lock, and 3.13.6 holds a lock while a read blocks, so that writes hang.
 So the socket is non-blocking, each call into OpenSSL is short and holds our own lock, and threads wait in
-`poll` without the lock. Measured on loopback: 0.1 ms for a 4 KB frame and its answer, 1 GB/s in bulk.
+`poll` without the lock. Measured on loopback: 0.1 ms for a 4 KB frame and its acknowledgement, 1 GB/s in bulk.
 
 This module is synchronous, for runners. `transport.origin_channel` is the agent's side, on trio.
 """
@@ -60,13 +60,13 @@ SEND_STALL_SECONDS = 30.0
 """A peer that reads nothing for this long is considered gone. A lower limit would be exceeded by a long prefill."""
 ASK_AFTER_SECONDS, ASK_EVERY_SECONDS, ASKED_TIMES = 3, 1, 4
 """TCP keep-alive: idle time before the first probe, interval, and number of unanswered probes after which the connection
-is broken (7 s in all). The system's default of two hours is longer than any answer takes.
+is broken (7 s in all). The system's default of two hours is longer than any response takes.
 
 - After a suspend, the other side has most likely closed the connection (`serving.seats.held_runner`) and that packet was lost.
   Keep-alive detects this within 3 s of resuming.
 - The mesh declares a silent node dead before the 7 s are over. If the mesh still reaches the node over another of its
   networks, the channel is reopened there.
-- Raising these values makes answers stall longer when a laptop loses one of two networks. Lowering them breaks
+- Raising these values makes responses stall longer when a laptop loses one of two networks. Lowering them breaks
   connections while Wi-Fi roams, which takes 2 to 5 s.
 """
 WELCOME = b"\x01"

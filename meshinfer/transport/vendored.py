@@ -38,7 +38,7 @@ class _Anything(type):
 
 
 class Absent(metaclass=_Anything):
-    """Stands for a library of `NOT_INSTALLED` and all that is in it. Calling it raises ValueError, as an invalid key does."""
+    """A stub for a library of `NOT_INSTALLED` and all its attributes. Calling it raises ValueError, as an invalid key does."""
 
 
 def find_libp2p() -> None:

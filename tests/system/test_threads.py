@@ -11,12 +11,12 @@ from meshinfer.base.threads import EXIT_CODE
 
 PROGRAM = """
 import threading
-from meshinfer.base.threads import end_with_a_starved_thread
+from meshinfer.base.threads import exit_on_thread_resource_error
 
 def work():
     raise {error}
 
-end_with_a_starved_thread()
+exit_on_thread_resource_error()
 thread = threading.Thread(target=work)
 thread.start()
 thread.join()

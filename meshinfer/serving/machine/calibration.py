@@ -22,7 +22,7 @@ GREATEST_FACTOR = 4.0
 LEAST_STEPS = 32
 """Steps of one kind before its factor applies: a runner's first steps are slow, because of lazy initialisation."""
 MOST_STEPS = 2000.0
-"""Most weight of all past evidence: about a minute of a fast model. Raising it makes the factor follow more slowly."""
+"""Maximum weight of all past evidence: about a minute of a fast model. Raising it makes the factor follow more slowly."""
 HALF_LIFE_SECONDS = 900.0
 """Half-life of past evidence: a laptop heats up, is unplugged or moves within a quarter of an hour."""
 KINDS_LIMIT = 16

@@ -1,7 +1,7 @@
 """Measures what this machine offers: memory, cores, and the accelerator that its engine finds.
 
-The agent never loads MLX, so the engine answers from a process of its own. That takes 1 to 2 s; the answer is therefore
-kept in the home directory, with a key of the versions and the machine for which it holds.
+The agent never loads MLX, so a child process queries the engine. That takes 1 to 2 s; the result is therefore
+cached in the home directory, keyed by the versions and the machine.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from meshinfer.system.processes import (
 log = logging.getLogger(__name__)
 
 ENGINE_ANSWER_SECONDS = 600.0
-"""For a fresh process to import MLX: 2 s, longer from a cold disk or on a busy machine. The first one on a Linux machine
+"""Time limit for a fresh process to import MLX: 2 s, longer from a cold disk or on a busy machine. The first one on a Linux machine
 without a GPU also compiles the CPU kernels, which takes half a minute on two free cores."""
 KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "mlx" / "cpu"
 _NOTICE_SECONDS = 5.0
@@ -80,7 +80,7 @@ class MachineFacts:
     memory_total_bytes: int
     """Main memory, or that of a discrete GPU."""
     memory_usable_bytes: int
-    """At the start; `usable_memory` follows it from then on."""
+    """The value at startup; `usable_memory` tracks it afterwards."""
     device_memory_bytes: int | None = None
     kernels: str = ""
     is_discrete: bool = False
@@ -140,7 +140,7 @@ def settings_on(machine: MachineFacts, settings: Settings) -> Settings:
 
 
 def gpu_free_bytes() -> int | None:
-    """Free memory of this agent's discrete GPU; None if the driver does not tell. Blocks."""
+    """Free memory of this agent's discrete GPU; None if the driver does not report it. Blocks."""
     gpu = own_gpu()
     return gpu.free_bytes if gpu and gpu.total_bytes else None
 
@@ -167,7 +167,7 @@ async def engine_facts(home: Path) -> EngineFacts:
 
 
 def _key() -> str:
-    """Identifies the versions and the machine for which the engine's answer holds."""
+    """Identifies the versions and the machine for which the engine's report is valid."""
     versions = [importlib.metadata.version(name) for name in ("meshinfer", "mlx", "mlx-lm")]
     # The device's backend is a package of its own, such as mlx-cuda-13.
     packages = Path(str(importlib.metadata.distribution("mlx").locate_file("")))
@@ -177,7 +177,7 @@ def _key() -> str:
     settings = [os.environ.get(name, "") for name in ENGINE_VARIABLES]
     settings.append(str(wired_limit_bytes() or ""))  # Metal's limit follows it
     compiler = shutil.which("g++") or ""
-    # Updates of a clone keep the version, and may mend kernels that did not compile.
+    # Updates of a clone keep the version, and may fix kernels that did not compile.
     kernels = [path.read_bytes() for path in sorted(KERNEL_SOURCES.glob("*.[hc]*"))]
     compiled = [path.name for path in sorted(KERNEL_SOURCES.glob("*.so"))]  # a wheel with them may replace one without
     named = "|".join([*versions, platform.platform(), sys.executable, *settings, compiler, *compiled])
@@ -190,8 +190,8 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
         facts = _facts_from(kept["facts"])
         is_same = kept["key"] == key
     except (OSError, ValueError, KeyError, TypeError):
-        return None  # there is no answer yet, or one of another version
-    # A cache that was emptied has no kernels any more; asking the engine builds them.
+        return None  # the cache file is missing, or of another version
+    # If the cache directory was emptied, the kernels are gone; querying the engine rebuilds them.
     return facts if is_same and (not facts.kernels or Path(facts.kernels).exists()) else None
 
 
@@ -208,7 +208,7 @@ async def _ask_engine() -> EngineFacts:
     if isinstance(done, OSError):
         raise MeshinferError(f"the engine cannot be started: {done}", do=_TRY_AGAIN) from done
     if done is None:
-        raise DeadlineExceeded(f"the engine gave no answer within {ENGINE_ANSWER_SECONDS:.0f} s", do=_TRY_AGAIN)
+        raise DeadlineExceeded(f"the engine did not respond within {ENGINE_ANSWER_SECONDS:.0f} s", do=_TRY_AGAIN)
     output, errors = (text.decode(errors="replace").strip() for text in (done.stdout, done.stderr))
     if done.returncode != 0:
         raise MeshinferError(
@@ -218,12 +218,12 @@ async def _ask_engine() -> EngineFacts:
     try:
         return _facts_from(json.loads(last_line(done.stdout)))
     except (ValueError, KeyError, TypeError) as error:
-        raise MeshinferError(f"the engine gave no usable answer ({error})", do=_TRY_AGAIN) from error
+        raise MeshinferError(f"the report of the engine is invalid ({error})", do=_TRY_AGAIN) from error
 
 
 async def _tell_why_it_takes_long() -> None:
     await trio.sleep(_NOTICE_SECONDS)
-    log.info("the engine prepares itself for this machine; this takes about half a minute, once")
+    log.info("preparing the engine for this machine; this takes about half a minute, once")
 
 
 def _facts_from(answer: dict[str, Any]) -> EngineFacts:

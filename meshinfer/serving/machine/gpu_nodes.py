@@ -4,7 +4,7 @@
         └─ python -m meshinfer.agent ── a further node: `NAME-gpu1`, with its identity in HOME/gpus/UUID
 
 A further node is a whole agent with the main node's settings, mesh key and model store. It offers only its own GPU's memory,
-and never falls back to the CPU, whose memory another node may offer. It gets its order over standard input, and leaves when
+and never falls back to the CPU, whose memory another node may offer. It reads its settings from standard input, and leaves when
 that closes: also if the main node is killed.
 """
 
@@ -46,13 +46,13 @@ log = logging.getLogger(__name__)
 Facts = TypeVar("Facts")
 
 LEAST_SHARE_BYTES = GIB
-"""A smaller rest of a fixed `--memory` gets no GPU: a runner's CUDA context would take half of it."""
+"""A smaller remainder of a fixed `--memory` gets no GPU: a runner's CUDA context would take half of it."""
 RESTART_SECONDS = (1.0, 300.0)
-"""The first and the longest pause before a further node that has failed starts again. The pause doubles each time."""
+"""The first and the longest delay before a failed further node is restarted. The delay doubles each time."""
 JOIN_SECONDS = 30.0
 """How long the main node waits for the others before it serves. Raising it delays the start of a machine with a broken GPU."""
 END_SECONDS = 60.0
-"""For a further node to leave, which has its own limit of 48 s. Then it is killed."""
+"""Time for a further node to leave before it is killed. Its own limit is 48 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class FurtherNode:
 
 
 def gpu_shares(gpus: Sequence[nvidia.Gpu], settings: Settings) -> list[GpuShare]:
-    """The GPUs that get a node. A fixed `--memory` holds for all together, and fills one after the other. Pure."""
+    """The GPUs that get a node. A fixed `--memory` applies to all GPUs together, and fills them in order. Pure."""
     left = settings.memory_limit_bytes
     if not left or settings.memory_limit_follows:
         return [GpuShare(gpu, left) for gpu in gpus]
@@ -104,7 +104,7 @@ async def take_device(
         further: set if the GPU is given.
 
     Returns:
-        The settings with this node's memory limit, the engine's answer, and the GPUs for further nodes.
+        The settings with this node's memory limit, the engine's report, and the GPUs for further nodes.
 
     Raises:
         MeshinferError: the engine does not work on the CPU either, or not on the GPU of a further node.
@@ -148,7 +148,7 @@ def further_settings(main: Settings, name: str, port: int, share: GpuShare, numb
         models_dir=main.models_path,
         name=f"{name[:120]}-gpu{share.gpu.index}",
         mesh_key_file=None,
-        # A fixed port means a rule in a firewall, which needs to know these too.
+        # A fixed port implies a firewall rule, so the ports of further nodes must be predictable too.
         listen_port=main.listen_port + number if 0 < main.listen_port <= 65535 - number else 0,
         peers=(format_address(host, port), *main.peers),
         api_host="127.0.0.1",

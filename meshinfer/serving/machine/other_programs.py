@@ -17,15 +17,15 @@ from meshinfer.system.cpu import allowed_cores, usable_cores
 from meshinfer.topology.card import NodeCard
 
 LOOK_SECONDS = 10.0
-"""Between two measurements. Each lists all of this process's children, which takes 5 ms where 300 processes run."""
+"""Interval of measurements. Each lists all of this process's children, which takes 5 ms where 300 processes run."""
 SMOOTHING = 0.5
 """Weight of the newest measurement; one from half a minute ago counts an eighth."""
 LOAD_STEP = 0.1
 """Minimum change of the load, as a share of all cores, that is announced. A smaller one does not matter to a planner."""
 CALM_CORES = 0.25
-"""The machine is calm while other programs use less than this many cores."""
+"""The machine counts as idle while other programs use less than this many cores."""
 CALM_LOOK_SECONDS = 0.25
-"""The system counts CPU time in steps of 10 ms, so a shorter look is too coarse."""
+"""The system counts CPU time in steps of 10 ms, so a shorter interval is too coarse."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +42,9 @@ class CpuSeconds:
 
 
 def others_share(before: CpuSeconds, now: CpuSeconds) -> float | None:
-    """Other programs' share of all cores between two measurements, 0 to 1; None if it cannot be told.
+    """Other programs' share of all cores between two measurements, 0 to 1; None if that is unknown.
 
-    It cannot if a child has ended: macOS drops the CPU time of ended children, which would then look like other
+    It is unknown if a child has ended: macOS drops the CPU time of ended children, which would then look like other
     programs'.
     """
     possible = now.possible - before.possible
@@ -100,7 +100,7 @@ class OthersLoad:
 
 
 def is_news(card: NodeCard, load: float) -> bool:
-    """Whether to announce this load. Smaller changes count if they change predictions: any fall, and a rise by half a step."""
+    """Whether to announce this load. Smaller changes count if they change predictions: any decrease, and an increase by half a step."""
     if replace(card, load=load).slowdown != card.slowdown:
         return load < card.load or load > card.load + LOAD_STEP / 2
     return abs(load - card.load) > LOAD_STEP

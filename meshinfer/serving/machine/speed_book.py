@@ -143,7 +143,7 @@ class SpeedBook:
         return True
 
     def doubt(self) -> None:
-        """Measure all kinds again. Their numbers stay until then, and are replaced however good they looked."""
+        """Measure all kinds again. The old numbers stay until then, and are replaced even by worse ones."""
         self._doubted = set(self.by_kind)
 
     def due(self, wanted: Mapping[str, LayerShape], now: float) -> dict[str, LayerShape]:

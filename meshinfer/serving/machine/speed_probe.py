@@ -66,7 +66,7 @@ class ProbePorts:
     wanted: Callable[[], Awaitable[Mapping[str, LayerShape]]]
     """Kinds of weights whose speed this node should know."""
     at_work: Callable[[], bool]
-    """Whether a probe must wait: memory is promised here, a runner lives, or memory is short."""
+    """Whether a probe must wait: memory is promised here, a runner is running, or memory is short."""
     memory_to_try: Callable[[], int]
     """Bytes that runners may use, as far as is known now; 0 if the operator has set a limit, or a GPU has its own."""
     publish_speeds: Callable[[tuple[KindSpeed, ...]], None]
@@ -98,11 +98,11 @@ class SpeedProbe:
         self._unmeasured: set[str] = set()
         """Kinds that have run here before any was measured."""
         self._steps: dict[SeatKey, int] = {}
-        """Steps of each living runner at the last look."""
+        """Step count of each live runner at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
 
     async def run(self) -> None:
-        """Look, measure and calibrate until cancelled; a running probe process is killed then."""
+        """Poll, measure and calibrate until cancelled; a running probe process is killed then."""
         ports = self._ports
         book = await self._open_book()
         self._drop_implausible(book)
@@ -147,7 +147,9 @@ class SpeedProbe:
             self._throttling.forget()
             self._published.pop(kind, None)
         await ports.in_thread(partial(self._write, book.to_bytes()))
-        if report.memory is not None and report.memory.stopped_by == "refused":  # a shortage passes, a limit stays
+        if (
+            report.memory is not None and report.memory.stopped_by == "refused"
+        ):  # a shortage is temporary, a limit is permanent
             ports.publish_memory(report.memory.usable_bytes)
         self._publish(book)
 
@@ -206,7 +208,7 @@ class SpeedProbe:
             alone = step_seconds(
                 card, seat.start, seat.end, rates.layers, rates.head, node.arithmetic, heartbeat.cache_bytes
             )
-            # At worst, sessions and runners take turns, and a tensor rank is no faster than its whole stage.
+            # At worst, sessions and runners run one after another, and a tensor rank is no faster than its whole stage.
             self._throttling.observe(alone * max(1, heartbeat.sessions) * len(stepping), heartbeat.step_seconds, now)
             if not node.speeds:
                 self._unmeasured.add(engine_kind(card.weight_kind, node.arithmetic))
@@ -276,14 +278,14 @@ def step_seconds(
     arithmetic: bool | Arithmetic,
     cache_bytes: int,
 ) -> float:
-    """Predicted duration of one session's decode step in layers `[start, end)`, whose caches hold `cache_bytes`."""
+    """Predicted duration of one session's decode step in layers `[start, end)`, whose KV cache holds `cache_bytes`."""
     work = model_work(card, arithmetic)
     context = context_held(work.layers[start:end], cache_bytes)
     return decode_time(work, StageSpeed(start, end, (layers,), heads=(head,)), 1, context).seconds
 
 
 def context_held(layers: Sequence[LayerWork], cache_bytes: int) -> float:
-    """Tokens of one session's context, from the bytes of its caches in `layers`; a full sliding window stays as it is."""
+    """Tokens of one session's context, from the size of its KV cache in `layers`; a full sliding window stays as it is."""
     least = min((layer.cache_bytes_per_token for layer in layers if layer.cache_bytes_per_token), default=0.0)
     if not least:
         return 0.0

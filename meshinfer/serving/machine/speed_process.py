@@ -27,9 +27,9 @@ from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 MEASURING_SECONDS = 5.0
-"""For all kinds of one probe, once its process has started. Longer gives steadier numbers and a warmer laptop."""
+"""Measuring time of one probe, for all kinds together. Raising it gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
-"""For a probe's process to start, wait for a calm machine, measure and answer: 7 to 12 s, several times as long on a busy machine."""
+"""Time limit for a probe's process to start, wait for an idle machine and measure: 7 to 12 s, several times that under load."""
 ENGINE_REVISION = 5
 """Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again."""
 ENGINE_VARIABLES = (
@@ -85,7 +85,7 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     """Run a probe in a process of its own; the process is killed on cancellation.
 
     Raises:
-        DeadlineExceeded: no answer within `ANSWER_SECONDS`, and on CUDA the time to compile kernels.
+        DeadlineExceeded: no result within `ANSWER_SECONDS`, plus on CUDA the time to compile kernels.
         MeshinferError: the probe failed; the text has its error.
     """
     arguments = ["speed", "--seconds", str(MEASURING_SECONDS)]
@@ -99,7 +99,7 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     except OSError as error:
         raise MeshinferError(f"a speed probe cannot be started: {error}") from error
     if done is None:
-        raise DeadlineExceeded(f"a speed probe gave no answer within {seconds:.0f} s")
+        raise DeadlineExceeded(f"a speed probe did not finish within {seconds:.0f} s")
     return _answer(done)
 
 

@@ -18,7 +18,7 @@ NEWS_RATIO = 1.2
 """The factor changes by at least this much, because each change is gossiped."""
 GREATEST_FACTOR = 1e4
 READINGS = 3
-"""The median of this many counts, so one stall changes nothing."""
+"""The median of this many samples is used, so one stall changes nothing."""
 KEPT_SECONDS = (300.0, 900.0, 3600.0)
 """How long the factor stays without steps: the first time, the second time, and later. A node that has lost its layers
 runs no steps, so only this gives it another chance."""

@@ -1,9 +1,9 @@
-"""Keeps the usable memory on this node's card true while other programs take and free memory.
+"""Keeps the usable memory on this node's card up to date while other programs take and free memory.
 
     usable = (available now + held by this agent's child processes) × (1 − reserve)
 
 That is what runners could have if all were unloaded, so loading and unloading a model do not change it. The ledger
-subtracts its promises from it, whether or not runners have touched that memory yet. A fall ends no seat: it only refuses
+subtracts its promises from it, whether or not runners have touched that memory yet. A decrease ends no seat: it only blocks
 new leases.
 
 On a Mac, Metal's limit bounds it. For a discrete GPU, both terms are those of its own memory, and main memory does not count.
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 CONFIRM_SECONDS = 0.5
-"""Between readings while a change waits for its confirmation."""
+"""Interval of readings while a change is not confirmed yet."""
 RISE_SECONDS = 1.0
 FALL_SECONDS = 3.0
 """How long a change must last. The memory of a process that ends is counted nowhere for a moment, and the memory trial of
@@ -43,7 +43,7 @@ NEWS_BYTES = 32 * MIB
 CHILDREN_SECONDS = 20.0
 """Interval for listing the child processes while the available memory is steady. It takes 5 ms where 300 processes run."""
 GPU_SECONDS = 20.0
-"""Interval for asking a discrete GPU for its free memory, which starts a process."""
+"""Interval for querying a discrete GPU's free memory, which starts a process."""
 OUT_OF_MEMORY_SECONDS = 300.0
 """How long the offer stays lower after a failed allocation. Raising it refuses models for longer after the cause is gone;
 lowering it repeats the failure sooner."""
@@ -90,7 +90,7 @@ def children_bytes() -> int:
 
 
 def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = system_name()) -> int:
-    """Arrays of runners that the kernel's figure lacks. Without a footprint that is the resident set, which may lack Metal's."""
+    """Bytes of runners' arrays that the kernel does not count. Without a footprint it reports the resident set, which may omit Metal's buffers."""
     if platform != "darwin":
         return 0
     return sum(max(0, each.active_bytes - each.resident_bytes) for each in heartbeats)
@@ -210,7 +210,7 @@ class UsableMemory:
             self._room_bytes = self._available_bytes + held
 
     async def _read_gpu(self, gpu_free: Callable[[], int | None], now: float) -> None:
-        """Drivers in containers and WSL do not tell what each process holds, so the runners' own figures count."""
+        """Drivers in containers and WSL do not report what each process holds, so the runners' own figures count."""
         if not self._usable.is_changing and now < self._read_at + GPU_SECONDS:
             return
         free, self._read_at = await trio.to_thread.run_sync(gpu_free), now

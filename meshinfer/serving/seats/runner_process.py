@@ -185,7 +185,7 @@ class RunnerProcess:
             await self.stop()
             nursery.cancel_scope.cancel()
         if self._process.returncode and not self._was_killed:
-            # A repair hides the crash from clients. MLX aborts on errors of the GPU, and only this text names them.
+            # Failover hides the crash from clients. MLX aborts on errors of the GPU, and only this text names them.
             errors = "".join(f"\n{line}" for line in self._last_errors)
             log.info("runner process %d ended with status %d%s", self.pid, self._process.returncode, errors)
         return self._exit_reason()

@@ -344,7 +344,7 @@ class Libp2pTransport:
     # --- calls ----------------------------------------------------------------------------------
 
     async def call(self, peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes:
-        """Call `peer`'s handler of `method` and return its answer.
+        """Call `peer`'s handler of `method` and return its reply.
 
         Raises:
             BadInput: the request is too large.
@@ -420,7 +420,7 @@ class Libp2pTransport:
                 await reset(stream)
 
     async def _serve_calls(self, stream: INetStream) -> None:
-        """Answer calls on `stream`. The stream handler of `harden_host` catches errors and resets the stream."""
+        """Serve calls on `stream`. The stream handler of `harden_host` catches errors and resets the stream."""
         peer = node_id_of(stream.muxed_conn.peer_id)
         await self._server.serve_stream(peer, stream, self._running_nursery())
 
@@ -475,7 +475,7 @@ class _Notifee(INotifee):
 
 
 def _read_port(note: Path) -> int:
-    """0: there is no usable note."""
+    """0 if the file is missing or invalid."""
     try:
         text = note.read_text("ascii")[:8].strip()
     except (OSError, ValueError):
