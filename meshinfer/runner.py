@@ -141,16 +141,17 @@ def main() -> None:
 def be_seat(connection: socket.socket) -> NoReturn:
     """Serve the seat that the agent's first message describes, until the agent is gone or sends StopRunner.
 
-    All modules are imported before that message is awaited, so that an agent can keep a spare process ready.
+    The default engine is prepared before that message is awaited, so that an agent can keep a spare process ready.
     """
     progress, mailbox, files_stored = RunnerCounters(), Mailbox(), threading.Event()
     agent = AgentConnection(connection, progress)
     first: queue.Queue[LoadSeat] = queue.Queue(1)
     agent.start(_AgentMessages(mailbox, agent, first, files_stored).obey)
     try:
-        engine = find_engine()
-        device = engine.prepare()
+        find_engine().prepare()
         load = first.get()
+        engine = find_engine(load.placement.engine)
+        device = engine.prepare()
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer
         with engine.reporting_out_of_memory():
@@ -243,10 +244,10 @@ def _work(
         )
         load.placement.validate()
         after = load.placement
-        if (_share(load), after.model_digest) != (share, before.model_digest):
+        if (_share(load), after.model_digest, after.engine) != (share, before.model_digest, before.engine):
             raise ProtocolError(
                 f"a rebinding of layers and rank {share} to {_share(load)}",
-                expected="the same layers, rank and model",
+                expected="the same layers, rank, model and engine",
             )
         engine.rebind(load)
 

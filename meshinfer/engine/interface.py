@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from meshinfer.base.errors import BadInput
+from meshinfer.topology.placement import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -48,7 +49,7 @@ _TOP_P_GREEDY = 1e-6
 """With a smaller top-p only the likeliest token remains."""
 
 
-def find_engine(name: str = "mlx") -> Engine:
+def find_engine(name: str = DEFAULT_ENGINE) -> Engine:
     """The engine with this name. Its library is not loaded yet.
 
     Raises:
@@ -252,7 +253,7 @@ class EngineStage(Protocol):
         """Submit the decode step after `control` with the `tokens` that are being sampled. Returns whether it did."""
         ...
 
-    # Capabilities that a placement uses only if the node's card lists them.
+    # Tensor parallelism and the engine's own transports. Other placements only call `set_exchange(None)`.
 
     def set_exchange(self, exchange: Callable[[memoryview], Sequence[memoryview]] | None) -> None:
         """Set how a tensor rank sends data to all other ranks and gets theirs, for all-reduce. None: disconnect."""
