@@ -11,7 +11,8 @@
     grammar --fd N …          follow the grammars of a seat's answers; its runner sends orders over the pipe N
 
 All but the first and the last are short jobs. They print one line of JSON; on failure it is {"error": …} and the exit code is 1.
-Modules that use MLX are imported inside functions here, because `prepare_process` has to run before MLX is imported.
+Seats, `describe`, `check` and `speed` use the engine interface. The jobs that only MLX has import it inside their functions,
+because `prepare_process` has to run first.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ def be_seat(connection: socket.socket) -> NoReturn:
     progress, mailbox, files_stored = RunnerCounters(), Mailbox(), threading.Event()
     agent = AgentConnection(connection, progress)
     first: queue.Queue[LoadSeat] = queue.Queue(1)
-    agent.start(_AgentMessages(mailbox, agent, first, files_stored).obey)
+    agent.start(_AgentMessages(mailbox, agent, first, files_stored).handle)
     try:
         find_engine().prepare()
         load = first.get()
@@ -178,7 +179,7 @@ class _AgentMessages:
         self._channels: Channels | None = None
         """None until LoadSeat, which names the address to listen on."""
 
-    def obey(self, message: AgentMessage) -> None:
+    def handle(self, message: AgentMessage) -> None:
         if isinstance(message, StopRunner):
             self._agent.end_process(0)
         elif isinstance(message, LoadSeat) == (self._channels is not None):

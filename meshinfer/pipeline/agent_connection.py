@@ -1,6 +1,6 @@
 """The runner's end of the socket pair with its agent: messages both ways, and heartbeats.
 
-One thread reads and one writes; the MLX thread only queues messages. The process exits when the agent is gone.
+One thread reads and one writes; the engine thread only queues messages. The process exits when the agent is gone.
 """
 
 from __future__ import annotations

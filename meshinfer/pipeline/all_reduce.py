@@ -1,8 +1,8 @@
-"""Exchanges a rank's parts of the sums with the other ranks of its tensor group. `engine.mlx.tensor_group` adds them up.
+"""All-reduce over TLS: exchanges a rank's partial results with the other ranks. `engine.mlx.tensor_group` adds them up.
 
-A decode step of a llama with 22 layers needs 44 sums, one after another, and all ranks wait for each. So the MLX thread
+A decode step of a llama with 22 layers needs 44 all-reduces, one after another, and all ranks wait for each. So the engine thread
 itself sends and receives, without queues or other threads, and waits in `poll`. Every rank sends its part to every other
-one: a sum takes one trip over the link, while a ring of two already needs two.
+one: an all-reduce takes one trip over the link, while a ring of two already needs two.
 
     ┌──── header, 20 bytes, big-endian ────┐
     │ "MS" │ 00 │ epoch u32 │ sum u64 │ size u32 │ this rank's part
@@ -36,7 +36,7 @@ one node swaps."""
 
 
 class RankExchange:
-    """The channels to the other ranks, for the MLX thread alone.
+    """The channels to the other ranks, for the engine thread alone.
 
     Args:
         epoch: that of the instance.
@@ -81,7 +81,7 @@ class RankExchange:
             self._progress.wait()
             self._check()
             if time.monotonic() >= heard_at + allowed:
-                raise _lost(waiting[0].channel, f"its part of a sum did not come within {allowed:.0f} s")
+                raise _lost(waiting[0].channel, f"its part of an all-reduce did not come within {allowed:.0f} s")
         if is_late:
             self._progress.go_on()
         self._ended_at = time.monotonic()

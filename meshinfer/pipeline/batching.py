@@ -6,15 +6,15 @@ way, the stages work on the others.
 
     inserted ──chunks of its prompt──▶ in a micro-batch ──one token per forward pass──▶ removed
 
-A prompt is read alone, in chunks, on a cache of its own; several prompts take turns. Its last token is the first input of
+A prompt is prefilled alone, in chunks, on a cache of its own; several prompts take turns. Its last token is the first input of
 the micro-batch that it joins. The caller chooses whose turn it is (`pipeline.fair_share`).
 
 All rows of a micro-batch are padded to its longest, which costs memory and time. So sessions of very different lengths stay
 in separate micro-batches, also beyond the wanted number, and padding only takes memory that no session needs.
 
-A micro-batch of one session may also contain guesses of the tokens after the next one, from its own text
-(`pipeline.prompt_lookup`) or from a draft model. The last stage confirms them as far as they are right, and the others are cut
-off the caches again.
+A micro-batch of one session may also contain draft tokens for speculative decoding, from its own text
+(`pipeline.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are dropped
+from the KV caches.
 
 The caches exist on every stage. Operations on them are logged here, and the log travels with the next step
 (`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a cache can be changed here while a
@@ -58,7 +58,7 @@ class CacheHandle:
 
 @dataclass(eq=False, slots=True)
 class _Prompt:
-    """A sequence whose prompt has not been read yet."""
+    """A sequence whose prompt has not been prefilled yet."""
 
     session: int
     token_ids: Sequence[int]
@@ -72,7 +72,7 @@ class _Prompt:
 
     @property
     def last(self) -> int:
-        """Position of its last token, which is not read as a part of the prompt."""
+        """Position of its last token, which is not prefilled: it is the input of the first decode step."""
         return len(self.token_ids) - 1
 
 
@@ -87,7 +87,7 @@ class _Row:
     """Input of its next forward pass. None while that is being sampled."""
     lookup: PromptLookup | None = None
     guessed: int = 0
-    """Number of guesses in its latest forward pass."""
+    """Number of draft tokens in its latest forward pass."""
 
 
 @dataclass(eq=False, slots=True)
@@ -97,7 +97,7 @@ class _MicroBatch:
     ran_at: int = 0
     """Number of its latest forward pass."""
     is_ahead: bool = False
-    """Its next forward pass was submitted to the GPU already, without guesses."""
+    """Its next forward pass was submitted to the GPU already, without draft tokens."""
 
     @property
     def is_ready(self) -> bool:
@@ -120,10 +120,10 @@ class MicroBatches:
         micro_batches: their wanted number. One is best if nothing is gained by having several on their way, because a
             forward pass reads the weights once for all its sequences.
         prompts_at_once: the oldest prompts that take turns. Further ones wait, except the shortest.
-        guesses: whether forward passes may contain guesses. The caches must be able to drop their last tokens.
-        draft: guesses the next tokens of a session, given all of its tokens. It is asked if there is only one sequence, whose
+        guesses: whether to use speculative decoding. The KV caches must be able to drop their last tokens.
+        draft: returns draft tokens for a session, given all of its tokens. It is asked if there is only one sequence, whose
             text does not repeat itself: with several, its work would delay the others.
-        spare_tokens: tells how many tokens of the KV pool all padding together may take.
+        spare_tokens: returns how many tokens of the KV pool all padding together may take.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class MicroBatches:
         self._passes = 0
         """Number of forward passes so far."""
         self._read_at = 0
-        """Number of the latest one that read a prompt."""
+        """Number of the latest prefill."""
 
     @property
     def count(self) -> int:
@@ -158,7 +158,7 @@ class MicroBatches:
 
     @property
     def decoding(self) -> int:
-        """Number of sequences whose prompts have been read."""
+        """Number of sequences whose prompts are prefilled."""
         return sum(len(each.rows) for each in self._micro_batches)
 
     @property
@@ -178,7 +178,7 @@ class MicroBatches:
 
     @property
     def only(self) -> tuple[int, Sequence[int]] | None:
-        """Session and tokens of the only sequence. None if there is none, if there are several, or if it may not guess."""
+        """Session and tokens of the only sequence. None if there is none, if there are several, or if it may not speculate."""
         if self.count != 1:
             return None
         if self._prompts:
@@ -206,7 +206,7 @@ class MicroBatches:
             cache: from `set_aside`, if the stages have computed a part of the sequence; None: start with an empty
                 cache.
             position: number of tokens that every stage has in `cache`. Caches with more are truncated.
-            guesses: whether its forward passes may contain guesses.
+            guesses: whether to use speculative decoding for it.
         """
         if cache is not None:
             self._log("cut", cache.number, rows=(position,))
@@ -266,7 +266,7 @@ class MicroBatches:
         return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
 
     def run_ahead(self, cache: int, submit: Callable[[], bool]) -> None:
-        """Call `submit` for the next forward pass on `cache`, unless a prompt or guesses are likely to change it."""
+        """Call `submit` for the next forward pass on `cache`, unless a prompt or draft tokens are likely to change it."""
         batch = next(each for each in self._micro_batches if each.cache == cache)
         lookup = batch.rows[0].lookup if len(batch.rows) == 1 else None
         batch.is_ahead = not self._prompts and not (lookup and lookup.guess()) and submit()
@@ -311,7 +311,7 @@ class MicroBatches:
         return Forward(cache, ((prompt.session, start, prompt.position - start),), samples=False, tokens=tokens)
 
     def reads_prompt(self) -> None:
-        """A step reads a prompt, perhaps of a sequence that was not inserted yet: micro-batches run before the next one."""
+        """A step prefills a prompt, perhaps of a sequence that was not inserted yet: micro-batches run before the next one."""
         self._read_at = self._next_pass()
 
     def _next_pass(self) -> int:
@@ -364,7 +364,7 @@ class MicroBatches:
         return prompt.batch
 
     def _join_read(self) -> None:
-        """Let sequences whose prompts have been read join the smallest micro-batch.
+        """Let sequences whose prompts are prefilled join the smallest micro-batch.
 
         Not together with the last chunk, because a step's operations are applied before it runs.
         """

@@ -1,6 +1,6 @@
 """One open channel of a runner: a reader thread, a writer thread, and a bounded outbox.
 
-The MLX thread never waits for the network. `send` hands a small frame to the socket if that takes it at once, which
+The engine thread never waits for the network. `send` hands a small frame to the socket if that takes it at once, which
 saves the time to wake another thread; else it puts the frame into the outbox. A full outbox means that the peer has
 stopped reading; the channel then ends, because waiting would stall every other session. `on_end` is called exactly
 once, whatever ended the channel.

@@ -1,6 +1,6 @@
 """Opens a runner's channels: accepts those that its agent announced and dials those that its agent asks for.
 
-Every open channel goes to the mailbox; the MLX thread assigns it to its role and starts it.
+Every open channel goes to the mailbox; the engine thread assigns it to its role and starts it.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class ChunkSize:
         """Time of one token in the slowest stage, by range of positions."""
 
     def expect(self, seconds_per_token: float) -> None:
-        """Tell an estimate for the first chunk."""
+        """Set an estimate for the first chunk."""
         self._expected_seconds = seconds_per_token
 
     def observe(self, position: int, tokens: int, seconds: float) -> None:

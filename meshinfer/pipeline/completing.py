@@ -1,4 +1,4 @@
-"""Completes kept caches after a repair, while no client needs the pipeline.
+"""Completes the prefix cache after a repair, while no client needs the pipeline.
 
 A replaced stage has no caches of earlier conversations, so the next turn of each would wait until that stage has read all
 of it again. Instead, the first stage opens sessions of its own for the latest conversations, one after another: they are
@@ -41,7 +41,7 @@ class NoOrigin:
 
 
 class Completion:
-    """Says which kept caches to complete, and when."""
+    """Decides which prefix cache entries to complete, and when."""
 
     def __init__(self) -> None:
         self._sequences: list[tuple[int, ...]] = []

@@ -1,6 +1,6 @@
-"""The counters that a runner's heartbeats report. The MLX thread writes them, the thread of the agent's connection sends them.
+"""The counters that a runner's heartbeats report. The engine thread writes them, the thread of the agent's connection sends them.
 
-So a heartbeat proves progress: if the MLX thread hangs, its counters stand still while `busy_seconds` grows. Each field
+So a heartbeat proves progress: if the engine thread hangs, its counters stand still while `busy_seconds` grows. Each field
 is written by one thread, without a lock; a heartbeat may mix values that are a moment apart.
 """
 
@@ -40,7 +40,7 @@ class RunnerCounters:
     kept_bytes: int = 0
     micro_batches: int = 0
     timer: Callable[[], float] = time.perf_counter
-    """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the MLX thread."""
+    """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
     computing_seconds: float = 0.0
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
@@ -52,7 +52,7 @@ class RunnerCounters:
     """The tokens attended to by the current step, by those of `step_seconds`, and by that of `prompt_seconds`."""
 
     def begin_step(self, tokens: int, context_tokens: int = 0) -> None:
-        """`tokens`: prompt tokens or guesses of the step; 0 for a step that only samples. It attends to `context_tokens`."""
+        """`tokens`: prompt tokens or draft tokens of the step; 0 for a step that only samples. It attends to `context_tokens`."""
         self._busy_context_tokens = context_tokens
         self.busy_tokens, self.busy_since = tokens, time.monotonic()
         self._computing_since = self.timer()

@@ -1,9 +1,9 @@
-"""How many tokens a draft model should guess for the next step, by what was measured so far. Pure.
+"""Chooses the number of draft tokens for the next speculative step, from measured times. Pure.
 
-A step with k guesses gives 1 + a + a² + … + aᵏ tokens if each guess is right with the probability a. It takes longer than a step
+A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a step
 with one token: the draft model computes k tokens, and so does every stage. The best k gives the most tokens per second.
 
-If none is better than 0, nothing is guessed for a while, and then it is tried again: texts change.
+If none is better than 0, speculation pauses for a while and is then tried again: texts change.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ import statistics
 from collections import deque
 
 MOST_DRAFTED = 8
-"""Largest number of guesses. Beyond it, few more are right."""
+"""Largest number of draft tokens. Beyond it, few more are accepted."""
 LEAST_GAIN = 1.03
-"""Guessing has to promise this much more speed, because measured times vary."""
+"""Speculation has to promise this much more speed, because measured times vary."""
 LEAST_MEASURED = 2
-"""Number of steps with one token that are measured before the first guess."""
+"""Number of steps with one token that are measured before the first speculative step."""
 FIRST_PAUSE_TOKENS = 64
 PAUSE_FACTOR = 4
-"""Each further pause is that much longer: the draft model has to read all tokens that have come meanwhile."""
+"""Each further pause is that much longer: the draft model has to prefill all tokens that have come meanwhile."""
 _REMEMBERED = 9
 """Number of measured times of each kind. Their median counts."""
 _WEIGHT = 0.85
-"""Weight of earlier steps in the share of right guesses, for each step since."""
+"""Weight of earlier steps in the acceptance rate, for each step since."""
 
 
 class DraftLength:
-    """Measured times of one pipeline and its draft model, and how many guesses were right in the present session."""
+    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session."""
 
     def __init__(self) -> None:
         self._plain: deque[float] = deque(maxlen=_REMEMBERED)
@@ -45,7 +45,7 @@ class DraftLength:
         self._pause, self._paused_until = FIRST_PAUSE_TOKENS, 0
 
     def is_paused(self, position: int) -> bool:
-        """Whether nothing should be guessed for the session, which has `position` tokens."""
+        """Whether speculation is paused for the session, which has `position` tokens."""
         return position < self._paused_until
 
     def step_took(self, guesses: int, seconds: float) -> None:
@@ -56,17 +56,17 @@ class DraftLength:
             self._further.append(max(0.0, seconds - statistics.median(self._plain)) / guesses)
 
     def drafted(self, tokens: int, seconds: float) -> None:
-        """The draft model took that time to guess `tokens`."""
+        """The draft model took that time for so many draft `tokens`."""
         self._drafted.append(seconds / tokens)
 
     def checked(self, guesses: int, right: int) -> None:
-        """Record how many `guesses` of a step were `right`. What follows a wrong one does not count."""
+        """Record a step's draft tokens (`guesses`) and the accepted ones (`right`). Those after a rejection do not count."""
         self._right = _WEIGHT * self._right + right
         self._checked = _WEIGHT * self._checked + min(right + 1, guesses)
         self._most = min(MOST_DRAFTED, 2 + 2 * right)
 
     def next(self, position: int) -> int:
-        """The number of tokens to guess for the session, which has `position` tokens. 0: none, perhaps for a while."""
+        """The number of draft tokens for the session, which has `position` tokens. 0: none, perhaps for a while."""
         if self.is_paused(position) or len(self._plain) < LEAST_MEASURED:
             return 0
         plain = statistics.median(self._plain)

@@ -1,4 +1,4 @@
-"""Errors that end a pipeline, as the MLX thread of a seat raises them."""
+"""Errors that end a pipeline, as the engine thread of a seat raises them."""
 
 from __future__ import annotations
 

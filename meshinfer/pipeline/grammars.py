@@ -7,7 +7,7 @@ is loaded if this node has had grammars for it in the last month: `were_used`.
   cores). In this process no step would run meanwhile, and the first stage would give the pipeline up.
 - It computes what may follow a token while the layers compute the next step.
 
-Only the MLX thread calls the methods. A thread of this object reads the process's answers.
+Only the engine thread calls the methods. A thread of this object reads the process's answers.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Grammars(Protocol):
         ...
 
     def advance(self, key: Key, token_id: int) -> None:
-        """Tell the next token of the answer."""
+        """Record the next token of the answer."""
         ...
 
     def forget(self, key: Key) -> None: ...

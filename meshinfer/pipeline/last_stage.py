@@ -148,9 +148,9 @@ class LastStage:
             self._grammars.clear()
 
     def _confirm(self, row: _Session, token_ids: Sequence[int], logits: Array) -> Iterator[SampledToken]:
-        """Sample the next token, and further ones as long as the step's input had guessed them.
+        """Sample the next token, and verify the draft tokens: sample further ones as long as they match.
 
-        A token depends only on its logits, seed and index. So all are the same as without guesses.
+        A token depends only on its logits, seed and index. So all are the same as without draft tokens.
         """
         seen = row.seen
         at_once = self._sampler.waits_for_device and not row.start.has_grammar
@@ -164,7 +164,7 @@ class LastStage:
                 return
 
     def _draw_at_once(self, row: _Session, logits: Array) -> list[Sample] | None:
-        """Sample after each token of a step with guesses, with one wait for the GPU. None if that fails for some of them."""
+        """Sample after each token of a speculative step, with one wait for the GPU. None if that fails for some of them."""
         first, count = self._next(row), len(logits)
         inputs = [
             replace(first, index=first.index + index, seen=row.seen[: len(row.seen) - count + index + 1])
@@ -238,7 +238,7 @@ class LastStage:
             finish = "stop"
         elif session.is_at_limit:
             finish = "length"
-        # What a reopened session finds may be its own.
+        # Report no cache hits on resume: the cache may be this session's.
         cached_tokens = (session.cached_tokens or 0) if session.index == 0 and not start.resumed else 0
         token = Token(
             start.session_id, session.index, drawn.token_id, finish, drawn.logprob, drawn.top_logprobs, cached_tokens

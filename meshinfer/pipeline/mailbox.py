@@ -1,4 +1,4 @@
-"""The MLX thread's mailbox: other threads put messages in, the MLX thread takes them out.
+"""The engine thread's mailbox: other threads put messages in, the engine thread takes them out.
 
 It has two queues, called lanes:
 
@@ -34,7 +34,7 @@ ORIGINS_LANE_RECORDS = 256
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A channel is open and not started yet; the MLX thread starts it."""
+    """A channel is open and not started yet; the engine thread starts it."""
 
     channel: Channel
 
@@ -61,7 +61,7 @@ Mail = Opened | Arrived | Broken | Rebind | OriginGone | GrammarPrepared
 
 
 class Mailbox:
-    """Filled by reader threads, emptied by the MLX thread."""
+    """Filled by reader threads, emptied by the engine thread."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()

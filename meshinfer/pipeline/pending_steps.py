@@ -1,4 +1,4 @@
-"""The steps that the first stage has issued and the last one has not answered, and what their times tell. Pure.
+"""The steps that the first stage has issued and the last one has not answered, and the estimates from their times. Pure.
 
 The last stage answers in order. The time of each step sets the timeout of later ones (`pipeline.step_timeout`), the size of
 later chunks (`pipeline.chunk_size`), and what its sessions are charged (`pipeline.fair_share`).

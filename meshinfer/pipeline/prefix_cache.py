@@ -1,4 +1,4 @@
-"""Tracks the sessions of a stage, and keeps their caches afterwards: for the next turn of a chat, or after a repair.
+"""The prefix cache: tracks a stage's sessions, and keeps their KV caches for the next turn of a chat, or after a repair.
 
     started ──▶ running ──ended, or the pipeline broke──▶ kept ──memory is needed──▶ dropped
                    ▲                                       │
@@ -10,7 +10,7 @@ So a reopened session, the next turn of its chat and another prompt with the sam
 caches are valid up to the first token that differs.
 
 **Memory** stays within what was reserved for the placement. Running sessions go first; those of a micro-batch are padded to
-its longest. Kept caches and replay logs use the rest. When that is full, these are dropped in this order:
+its longest. The prefix cache and replay logs use the rest. When that is full, these are dropped in this order:
 
 1. Logs of ended sessions, then their caches; the least recently used first. A cache that can be truncated loses only
    its end.
@@ -41,11 +41,11 @@ LEAST_SHARED_TOKENS = 32
 the pipeline. Chat templates begin with up to this many equal tokens."""
 
 HOLD_SECONDS = 3.0
-"""Places are reserved for interrupted sessions this long after the repair: origins wait up to a second before they retry,
-and then have to connect. If a client has disconnected, a new request may wait this long for its place."""
+"""Slots are reserved for interrupted sessions this long after the repair: origins wait up to a second before they retry,
+and then have to connect. If a client has disconnected, a new request may wait this long for its slot."""
 
 _LEAST_EVICTED_PART = 4
-"""A kept cache that is truncated loses at least a quarter, because the rest has to be copied each time."""
+"""An entry that is truncated loses at least a quarter, because the rest has to be copied each time."""
 
 _COMPARED_TOKENS = 256
 """Tokens that are compared at once."""
@@ -168,7 +168,7 @@ class SessionTable(Generic[_Cache, _Log]):
         self._kept: list[KeptCaches[_Cache, _Log]] = []
         """In the order of their last use."""
         self._held_until = math.inf
-        """When places are no longer reserved for interrupted sessions; infinite while the pipeline is broken."""
+        """When slots are no longer reserved for interrupted sessions; infinite while the pipeline is broken."""
 
     @property
     def kept(self) -> int:
@@ -176,7 +176,7 @@ class SessionTable(Generic[_Cache, _Log]):
 
     @property
     def size_bytes(self) -> int:
-        """Size of all kept caches and replay logs."""
+        """Size of the prefix cache and all replay logs."""
         logs = sum(trace.log.size_bytes for trace in self._running.values() if trace.log)
         return logs + sum(kept.size_bytes for kept in self._kept)
 
@@ -185,12 +185,12 @@ class SessionTable(Generic[_Cache, _Log]):
         self.max_sessions, self.pool_tokens = max_sessions, max_sessions * context_tokens
 
     def clear(self) -> None:
-        """Forget all sessions and kept caches."""
+        """Forget all sessions and the prefix cache."""
         self._running.clear()
         self._kept.clear()
 
     def places_held(self, now: float) -> int:
-        """Number of places that are reserved for interrupted sessions."""
+        """Number of slots that are reserved for interrupted sessions."""
         return sum(kept.is_interrupted for kept in self._kept) if now < self._held_until else 0
 
     def tokens_held(self, now: float) -> int:
@@ -219,7 +219,7 @@ class SessionTable(Generic[_Cache, _Log]):
         """End sessions. Returns those that were running."""
         return {number: self._running.pop(number) for number in numbers if number in self._running}
 
-    # --- kept caches ----------------------------------------------------------------------------
+    # --- prefix cache ---------------------------------------------------------------------------
 
     def keep_one(self, trace: Trace[_Log], caches: _Cache, *, is_interrupted: bool = False) -> None:
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
@@ -229,7 +229,7 @@ class SessionTable(Generic[_Cache, _Log]):
                 self._kept.remove(other)
                 self._kept.append(other)
                 return
-        if caches.lowest == 0:  # they can be cut to any length, so kept caches of their beginnings add nothing
+        if caches.lowest == 0:  # they can be cut to any length, so entries for their prefixes add nothing
             self._kept = [
                 one
                 for one in self._kept
@@ -250,7 +250,7 @@ class SessionTable(Generic[_Cache, _Log]):
         self._running.clear()
 
     def count_down(self, now: float) -> None:
-        """The pipeline is complete: reserve places for interrupted sessions from now on, for a while."""
+        """The pipeline is complete: reserve slots for interrupted sessions from now on, for a while."""
         self._held_until = now + HOLD_SECONDS
 
     def lapse(self, now: float) -> None:
@@ -260,16 +260,16 @@ class SessionTable(Generic[_Cache, _Log]):
                 kept.is_interrupted = False
 
     def kept_sequences(self, most: int) -> tuple[tuple[int, ...], ...]:
-        """The tokens for which there are kept caches, at most that many sequences, the latest first."""
+        """The tokens of the entries, at most that many sequences, the latest first."""
         return tuple(tuple(kept.tokens) for kept in self._kept[-1 : -most - 1 : -1])
 
     def usable_length(self, tokens: Sequence[int]) -> int:
-        """For how many of `tokens` a session could use kept caches."""
+        """For how many of `tokens` a session would get a cache hit."""
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self._kept), default=0)
 
     def recall(self, tokens: list[int]) -> KeptCaches[_Cache, _Log] | None:
-        """The kept caches that are usable for most of `tokens`, which they may exceed; None if there are none."""
+        """The entry that is usable for most of `tokens`, which it may exceed; None on a cache miss."""
         best = max(self._kept, key=lambda kept: kept.usable_length(tokens), default=None)
         length = best.usable_length(tokens) if best else 0
         if best is None or length == 0:
@@ -296,12 +296,12 @@ class SessionTable(Generic[_Cache, _Log]):
         for number, trace in self._running.items():
             lengths[trace.batch or -number].append(len(trace.tokens))
         used_tokens = sum(len(each) * max(each) for each in lengths.values()) + len(lengths[growing]) * step_tokens
-        # A session that has only started may be about to take over kept caches.
+        # A session that has only started may be about to take over an entry.
         taken = sum(bool(trace.tokens or (step_tokens and trace.batch == growing)) for trace in self._running.values())
         return self.max_sessions - taken, max(0, self.pool_tokens - used_tokens)
 
     def evict_to_fit(self, growing: int = 0, step_tokens: int = 0, further_bytes: int = 0) -> None:
-        """Drop kept caches and logs until they leave enough memory for the running sessions. Promised logs stay.
+        """Evict entries and logs until they leave enough memory for the running sessions. Promised logs stay.
 
         Args:
             growing: the cache on which the next step runs.
@@ -345,7 +345,7 @@ class SessionTable(Generic[_Cache, _Log]):
                 excess -= length
 
     def _evict(self, kept: KeptCaches[_Cache, _Log], tokens: int) -> int:
-        """Drop at least the last `tokens` tokens of kept caches; all if they cannot be truncated. Returns the freed bytes."""
+        """Drop at least the last `tokens` tokens of an entry; all if it cannot be truncated. Returns the freed bytes."""
         size_bytes = kept.size_bytes
         length = len(kept.tokens) - max(tokens, len(kept.tokens) // _LEAST_EVICTED_PART)
         if length < LEAST_SHARED_TOKENS or kept.caches.lowest > length:

@@ -1,10 +1,10 @@
-"""Guesses the next tokens of a sequence that repeats an earlier passage of itself. Pure.
+"""Prompt lookup: draft tokens for speculative decoding, from an earlier passage of the same sequence. Pure.
 
 Answers often copy from their prompt: code that is edited, quotes, names. The latest tokens are looked up in the sequence, and
-what followed them there is the guess. The pipeline checks it together with the next token in one step: on a slow link that
+what followed them there is the draft. The pipeline verifies it together with the next token in one step: on a slow link that
 takes hardly longer than a step with one token (`pipeline.last_stage`).
 
-On ordinary text a guess is mostly wrong, and costs time. So it begins with one token and grows while guesses are right.
+On ordinary text a draft is mostly rejected, and costs time. So it begins with one token and grows while it is accepted.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import cycle, islice
 
 LOOKED_UP_TOKENS = 5
-"""A passage counts as repeated after this many equal tokens. With 3, wrong guesses make prose 3 % slower on a single CPU, and
+"""A passage counts as repeated after this many equal tokens. With 3, rejected drafts make prose 3 % slower on a single CPU, and
 text that is copied takes a tenth fewer steps (`scripts/bench/guesses.py`)."""
 MOST_GUESSED = 15
 """With the next token this is a step of 16, which takes a CPU five times as long as a step with one."""
@@ -26,7 +26,7 @@ class PromptLookup:
         self._tokens: list[int] = []
         self._ends: dict[int, int] = {}
         """Where the latest passage with these tokens ends, without the end of the sequence itself. By their hash, which takes
-        less memory; a collision would only cause a wrong guess."""
+        less memory; a collision would only cause a rejected draft."""
         self._source = 0
         """Position of the token that is expected next; 0: no passage is being repeated."""
         self._repeated = 0

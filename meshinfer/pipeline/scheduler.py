@@ -6,9 +6,9 @@
     Any of them ends when it is cancelled or its origin is lost.
 
 **Order.** Sessions are admitted first come, first served. After a repair they all reconnect at once, in any order, so
-sessions that already produced tokens go first: their clients have read part of the answer. If no place is free, such a
+sessions that already produced tokens go first: their clients have read part of the answer. If no slot is free, such a
 session preempts one that has produced no token yet, which then waits again. For a few seconds after a repair, new
-sessions also leave places free for interrupted ones (`pipeline.prefix_cache.HOLD_SECONDS`).
+sessions also leave slots free for interrupted ones (`pipeline.prefix_cache.HOLD_SECONDS`).
 The queue is in `pipeline.waiting_sessions`.
 
 **One KV pool.** A session also waits until it fits into the pool (`planning.kv_pool`). Before a step that would overfill
@@ -19,9 +19,9 @@ and it is resumed with the tokens that it has, as after a repair. Its origin onl
 is next. Each becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in
 flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
 
-**Kept caches.** If this stage has kept caches for the first tokens of a session, or its origin had it open before, every
-stage first reports what it has kept (a *recall*). Missing parts are computed (`pipeline.resume`), one chunk per turn
-while the others run on; then the session joins a micro-batch. After a repair, this stage also has kept caches completed
+**Prefix cache.** If this stage has a cache hit for a session, or its origin had it open before, every stage first
+reports what it has (a cache lookup, or *recall*). Missing parts are computed (`pipeline.resume`), one chunk per turn
+while the others run on; then the session joins a micro-batch. After a repair, this stage also completes the entries
 that no client has asked for yet (`pipeline.completing`).
 
 **Errors.** A session that fails ends alone. A lost neighbour ends every session: `PipelineBroken`.
@@ -97,7 +97,7 @@ class FirstStage:
         self._stages = len(load.placement.stages)
         self._waiting = WaitingSessions(load, stepper.vocab_size)
         self._running: dict[int, ScheduledSession] = {}
-        """By number: exactly the sessions that are in a micro-batch, are being read or are being resumed."""
+        """By number: exactly the sessions that are in a micro-batch, are being prefilled or are being resumed."""
         self._resuming: dict[int, ResumedSession] = {}
         """By number: those of the running sessions that are being resumed."""
         self._numbers = 0
@@ -150,12 +150,12 @@ class FirstStage:
         return self._can_complete or self._next_admitted() is not None
 
     def expect(self, seconds_per_token: float) -> None:
-        """Tell how long this stage takes per prompt token; the other stages are unknown until their first answer."""
+        """Set how long this stage takes per prompt token; the other stages are unknown until their first answer."""
         self._pending.timeout.expect(seconds_per_token)
         self._chunks.expect(seconds_per_token)
 
     def complete_kept(self) -> None:
-        """The pipeline is new or repaired: find out which kept caches to complete. Call this before any other step."""
+        """The pipeline is new or repaired: find out which prefix cache entries to complete. Call this before any other step."""
         self._issue(StepControl(asks_for_kept=True))
 
     # --- sessions -------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ class FirstStage:
             self._batches.run_ahead(control.cache, lambda: self._stepper.run_ahead(control, tokens))
 
     def _draft(self, number: int, tokens: Sequence[int]) -> Sequence[int]:
-        """The draft model's guesses for a session."""
+        """The draft model's tokens for a session."""
         assert self._drafting is not None
         return self._drafting.guess(number, self._running[number].record, tokens)
 
@@ -294,7 +294,7 @@ class FirstStage:
         return not self._running and not self._waiting and self._completion.is_due(self._now())
 
     def _complete_next(self) -> None:
-        """Open a session that completes kept caches."""
+        """Open a session that completes a prefix cache entry."""
         self._numbers += 1
         record = OpenSession(
             session_id=SessionId(f"{self._numbers:032x}"),
@@ -463,7 +463,7 @@ class FirstStage:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
-        """Whether this stage has kept caches that save a session at `position` more time than a recall takes."""
+        """Whether this stage has a cache hit that saves a session at `position` more time than a cache lookup takes."""
         return self._stepper.sessions.usable_length(record.token_ids) >= position + LEAST_SHARED_TOKENS
 
     def _recalled(self, row: tuple[int, int, int], kept: Sequence[Kept]) -> None:
@@ -476,7 +476,7 @@ class FirstStage:
                 plan = plan_resuming(kept, self._stages, tokens, chunk_tokens)
             resuming.plan = plan
             log.info(
-                "session %d: the stages have or restore %d of %d tokens, the rest is read as a prompt",
+                "session %d: the stages have or restore %d of %d tokens, the rest is prefilled",
                 number,
                 plan.position,
                 tokens,
@@ -538,7 +538,7 @@ class FirstStage:
 
 
 def max_step_tokens(load: LoadSeat) -> int:
-    """Tokens of the largest step that a stage accepts. First stages of earlier releases read several prompts in one step."""
+    """Tokens of the largest step that a stage accepts. First stages of earlier releases prefill several prompts in one step."""
     concurrency = load.placement.concurrency
     return max(concurrency, min(PROMPTS_AT_ONCE, concurrency) * load.prefill_chunk_tokens)
 

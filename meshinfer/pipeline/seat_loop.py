@@ -9,7 +9,7 @@ last one samples (`pipeline.last_stage`). With a single seat one process does al
 calls. Everything from other threads arrives through the mailbox.
 
 If a stage is a tensor group, its first rank is the seat in this picture. The other ranks get the same steps. In the middle
-of a step, all ranks add up their results (`pipeline.all_reduce`); at its end, only the first rank sends something.
+of a step, the ranks run all-reduces (`pipeline.all_reduce`); at its end, only the first rank sends something.
 
 The steps of a pipeline can pass over a transport of the engine, such as MLX's ring, instead of these channels.
 
@@ -515,7 +515,7 @@ class SeatLoop:
 
 
 def _tokens_of(control: StepControl) -> int:
-    """Prompt tokens in a step, or guessed ones: without fast kernels, each of these takes as long as a decode step."""
+    """Prompt tokens in a step, or draft tokens: without fast kernels, each of these takes as long as a decode step."""
     reads = not control.recalls and (control.has_guesses or not control.samples)
     return sum(count for _, _, count in control.rows) if reads else 0
 

@@ -1,7 +1,7 @@
-"""Lets a draft model guess the tokens of the session that runs alone, at the first stage.
+"""Speculative decoding with a draft model, at the first stage, for a session that runs alone.
 
-While a step is on its way, the draft model reads what it does not know of the text: the prompt, and tokens that were not
-guessed. When it knows all of it, it guesses as many tokens as pay (`pipeline.draft_length`).
+While a step is in flight, the draft model prefills (*reads*) what it lacks of the text: the prompt, and tokens that it did not
+draft. Once it has caught up, it drafts the number of tokens that gives the highest speed (`pipeline.draft_length`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ READ_SECONDS = 0.05
 """It reads as many tokens at once as take about this time. More would take less time each, but an answer that arrives
 meanwhile waits longer."""
 LEAST_READ = 8
-"""Fewer are read together with the next guess, so that the time of steps can be measured in between."""
+"""Fewer are read together with the next draft, so that the time of steps can be measured in between."""
 
 
 class Drafting:
@@ -40,11 +40,11 @@ class Drafting:
         self._read_tokens = READ_TOKENS
         """Number of tokens that it reads at once now."""
         self._guessed = 0
-        """Number of its guesses in the step that is on its way."""
+        """Number of its draft tokens in the step in flight."""
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
         """Read a part of the session's text, if there is enough to read. Returns whether it did."""
-        if self._guessed:  # its caches have these guesses, which may be right
+        if self._guessed:  # its KV cache has these draft tokens, which may be accepted
             return False
         self._follow(session)
         if self._length.is_paused(len(tokens)) or self._draft.unread(tokens) < LEAST_READ:
@@ -52,7 +52,7 @@ class Drafting:
         if not self._draft.can_follow(tokens, MOST_DRAFTED):
             return False
         began = time.perf_counter()
-        self._draft.read(tokens[:-1], self._read_tokens)  # the last one is needed for the first guess
+        self._draft.read(tokens[:-1], self._read_tokens)  # the last one is needed for the first draft token
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
             self._read_tokens = min(2 * self._read_tokens, MOST_READ_TOKENS)
@@ -61,7 +61,7 @@ class Drafting:
         return True
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
-        """The next tokens of the session, which has `tokens` so far; none if guesses do not pay."""
+        """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
         if self._is_alone and self.read(session, tokens):
             return ()
         self._follow(session)
@@ -90,7 +90,7 @@ class Drafting:
         return guesses
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
-        """Whether the draft model may read or guess for the session's next step."""
+        """Whether the draft model may prefill or draft for the session's next step."""
         self._follow(session)
         return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
 

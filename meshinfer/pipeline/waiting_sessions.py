@@ -1,4 +1,4 @@
-"""The queue of the first stage: sessions that wait for a place, and which of them is next.
+"""The queue of the first stage: sessions that wait for a slot, and which of them is next.
 
 Sessions that have begun come first: their clients have read part of the answer. Then come other resumed sessions, then
 new ones. Among equals, the client with the fewest running sessions goes first. `planning.kv_pool` says when one may pass another
@@ -19,7 +19,7 @@ from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
 
 MAX_WAITING = 64
-"""New sessions that may wait for a place: as many as requests may wait at an origin. Further ones get `queue_full`."""
+"""New sessions that may wait for a slot: as many as requests may wait at an origin. Further ones get `queue_full`."""
 MAX_WAITING_RESUMED = 4 * MAX_WAITING
 """The same limit for resumed sessions: all that ran and waited here, and those of three lost instances of the model. Their
 origins retry until their deadline, so this only bounds memory: some 40 bytes per token."""
@@ -34,7 +34,7 @@ class ScheduledSession:
     channel: Channel
     """The channel to its origin."""
     has_begun: bool
-    """It has produced tokens, or this stage kept caches of it."""
+    """It has produced tokens, or this stage has it in its prefix cache."""
     age: Age = (1, 0)
     """Stays the same when it is preempted."""
     was_preempted: bool = False
@@ -68,7 +68,7 @@ class ScheduledSession:
 
     @property
     def only_completes(self) -> bool:
-        """This stage has opened it to complete kept caches."""
+        """This stage has opened it to complete a prefix cache entry."""
         return isinstance(self.channel, NoOrigin)
 
     @property
@@ -78,7 +78,7 @@ class ScheduledSession:
 
 
 class WaitingSessions:
-    """The sessions of an instance that wait for a place."""
+    """The sessions of an instance that wait for a slot."""
 
     def __init__(self, load: LoadSeat, vocab_size: int) -> None:
         self._load = load

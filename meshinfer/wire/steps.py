@@ -7,7 +7,7 @@ stage knows the progress of the pipeline; the answer to a decode step contains t
 
 Every stage checks a step against its own caches before it applies it (`engine.mlx.kv_cache`).
 
-**Kept caches** (`pipeline.resume`). Stages may have caches that are valid for the first tokens of a new session: its
+**Prefix cache** (`pipeline.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.
 
 1. A *recall* step sends all tokens of the session through the stages, and each stage adds what it has kept of them.
@@ -15,7 +15,7 @@ own from before a repair, or those of an earlier session.
    stage: compute, replay or skip.
 3. When all stages have reached the same position, the session joins the batch.
 
-After a repair, the first stage does the same for kept caches that no session needs yet (`pipeline.completing`).
+After a repair, the first stage does the same for entries that no session needs yet (`pipeline.completing`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class CacheOperation:
     prepare: the next tokens are padded on the right; `rows` are the true lengths, `padding` the added ones.
     finalize: end the padding.
     cut: truncate the cache of one sequence to `rows[0]` tokens; it must hold at least that many.
-    trim: drop the last `rows[n]` tokens of row n, because they were guessed wrong.
+    trim: drop the last `rows[n]` tokens of row n, which are rejected draft tokens.
     free: delete the cache.
     """
 
@@ -118,23 +118,23 @@ class StepControl:
     the row is padding."""
     samples: bool = False
     """True: sample a token for each row. False: the rows are a chunk of prompts and only fill the caches. A single row that
-    samples may have further tokens, which are guesses of the ones to be sampled."""
+    samples may have further tokens: the draft tokens of speculative decoding."""
     started: Annotated[tuple[SessionStart, ...], sized(0, MAX_STARTED)] = ()
     ended: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
     """Sessions that have ended, including those that the last stage ended. Stages keep their caches while they have
     memory."""
     forgotten: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
-    """Those of `ended` whose caches are not kept: their logits were not numbers, or they are measurements."""
+    """Ended sessions whose KV cache is discarded: their logits were not numbers, or they are measurements."""
     recalls: bool = False
     """This is a recall step: `rows` is one session with all its tokens. The stage does not run them but assigns what it has
     kept of the session to `cache`."""
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
     """In a recall step: what the stages before this one have kept."""
     parts: Annotated[tuple[Part, ...], sized(0, MAX_STAGES)] = ()
-    """In a step that completes kept caches of one session: the part of each stage. Only a stage that computes receives
+    """In a step that completes the KV cache of one session: the part of each stage. Only a stage that computes receives
     activations. Empty: a normal step, in which all stages compute."""
     asks_for_kept: bool = False
-    """The last stage answers with the tokens for which it has kept caches. The frame contains nothing else."""
+    """The last stage answers with the tokens of its prefix cache. The frame contains nothing else."""
 
     @property
     def has_guesses(self) -> bool:
@@ -161,9 +161,9 @@ class StepAnswer:
     """The control part of an `ANSWER` frame, which the last stage sends when a step has passed all stages."""
 
     tokens: Annotated[tuple[SampledToken, ...], sized(0, MAX_ROWS)] = ()
-    """In the order of the step's rows; empty if the step did not sample. After a step with guesses: one more than were
-    right."""
+    """In the order of the step's rows; empty if the step did not sample. After a speculative step: the accepted draft tokens
+    and one more."""
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
     """After a recall step: what each stage has kept."""
     kept_sequences: Annotated[tuple[Annotated[tuple[TokenId, ...], sized(0, 2**22)], ...], sized(0, MAX_ROWS)] = ()
-    """If the step asked for them: the tokens for which the last stage has kept caches, the latest first."""
+    """If the step asked for them: the sequences in the last stage's prefix cache, the latest first."""

@@ -1,4 +1,4 @@
-"""Lets MLX add up the results of a tensor group over channels of its own: a ring, or RDMA between Macs.
+"""MLX's own all-reduce for a tensor group: a ring, or RDMA between Macs.
 
     RankExchange ── addresses ──▶ MLX's group ◀── closes it if a step takes too long ── `_watch`, a thread of its own
 
@@ -44,8 +44,8 @@ LATE_FACTOR = 3.0
 does not count as busy any more: otherwise the agent would take this rank for the one that hangs, after 2 s."""
 PATIENCE_SECONDS = 15.0
 PATIENCE_FACTOR = 10.0
-"""The same for giving the ring up. It is the last resort, as in `rank_exchange`: agents notice a frozen process or a lost node
-within 3 s. Lowering it ends rings in which one node swaps."""
+"""The same for giving the ring up. It is the last resort, as in `pipeline.all_reduce`: agents notice a frozen process or a
+lost node within 3 s. Lowering it ends rings in which one node swaps."""
 END_SECONDS = 2.0
 """From closing the connections until the process is ended, if MLX does not fail the step."""
 CONNECT_SECONDS = 3.0
@@ -138,7 +138,7 @@ class MlxSums:
                 self.close(why)
                 pause(END_SECONDS)
                 if self._since == since:
-                    log.error("MLX does not return from a sum: ending this process")
+                    log.error("MLX does not return from an all-reduce: ending this process")
                     os._exit(1)
 
     def _useless(self, since: float) -> str:

@@ -10,7 +10,7 @@ A captured step writes into the memory of the caches. The usual step before it m
 share their memory with others.
 
 The results have the same bits as those of usual steps. Models with other caches than plain keys and values, or with their
-own attention, always take usual steps. Captured and usual steps exchange the same sums, so each tensor rank chooses for itself.
+own attention, always take usual steps. Captured and usual steps run the same all-reduces, so each tensor rank chooses for itself.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 class CapturedSteps:
     """The captured decode steps of a stage, by the number of their batch.
 
-    Without `has_results`, steps compute only caches and sums, as further ranks of a tensor group do, and return ().
+    Without `has_results`, steps compute only KV caches and all-reduces, as further ranks of a tensor group do, and return ().
     """
 
     def __init__(self, stage: Stage, *, has_results: bool = True) -> None:

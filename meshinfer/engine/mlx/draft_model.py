@@ -1,9 +1,9 @@
-"""A draft model: small enough to guess the next tokens of a larger one before that one could compute them.
+"""A draft model for speculative decoding: small enough to propose tokens faster than the large model computes them.
 
-It follows one session at a time. Its caches have the tokens that it was given and its own guesses; wrong ones are cut off when
-the right tokens are known.
+It follows one session at a time. Its KV cache has the tokens that it was given and its draft tokens; rejected ones are
+dropped when the right tokens are known.
 
-To guess a sampled token, it samples from its own logits with the same random numbers. So both models mostly choose the same
+To draft a sampled token, it samples from its own logits with the same random numbers. So both models mostly choose the same
 token where their probabilities are similar.
 """
 
@@ -31,7 +31,7 @@ class DraftModel:
     Args:
         seat: the loaded layers.
         context_tokens: the longest text that it can follow.
-        vocab_size: number of token ids of the model for which it guesses.
+        vocab_size: number of token ids of the model for which it drafts.
     """
 
     def __init__(self, seat: LoadedSeat, context_tokens: int, vocab_size: int) -> None:
@@ -44,7 +44,7 @@ class DraftModel:
         """The tokens in its caches."""
         self._caches = self._stage.make_cache()
         self.can_guess = all(type(cache) is KVCache for cache in self._caches)
-        """Whether its caches can drop wrong guesses."""
+        """Whether its KV cache can drop rejected draft tokens."""
 
     def set_limit(self, tokens: int) -> None:
         """Follow no text that is longer: memory is reserved for this many tokens."""
@@ -79,7 +79,7 @@ class DraftModel:
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
     ) -> list[int]:
-        """Guess what follows `tokens`, of which some must be unread: at most that many tokens, and none from one of `stops` on.
+        """Draft what follows `tokens`, of which some must be unread: at most that many tokens, and none from one of `stops` on.
 
         `sampling` tells how the token after the given ones is sampled.
 

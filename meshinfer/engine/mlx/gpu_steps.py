@@ -34,7 +34,7 @@ class GpuSteps:
 
     Args:
         stage: the layers.
-        has_results: False on further ranks of a tensor group, whose steps compute only caches and sums.
+        has_results: False on further ranks of a tensor group, whose steps compute only KV caches and all-reduces.
         is_rank: the stage is a part of a tensor group, so that its layers are evaluated at each all-reduce anyway.
     """
 

@@ -88,7 +88,7 @@ class Stepper:
         self._unrecorded: tuple[StepControl, mx.array, Any, Any] | None = None
         """The latest step, if it is not in the traces yet: control, token ids, outputs, caches."""
         self.can_guess = all(type(cache) is KVCache for cache in seat.stage.make_cache())
-        """Whether all caches of the model can drop tokens that were guessed wrong."""
+        """Whether all KV caches of the model can drop rejected draft tokens."""
         self._sessions.keeps_log_ends = not self.can_guess
         self.draft: DraftModel | None = None
         """The draft model, on the first stage."""
@@ -103,7 +103,7 @@ class Stepper:
             GpuSteps(stage, has_results=self._leads, is_rank=seat.group is not None) if uses_gpu_path() else None
         )
         """None on the CPU path."""
-        # In a tensor group, sums over all ranks are computed while the graph is built.
+        # In a tensor group, all-reduces run while the graph is built.
         self._builds_ahead = self._gpu is None and seat.group is None
         self._captured = CapturedSteps(stage, has_results=self._leads)
 
@@ -122,7 +122,7 @@ class Stepper:
     def tolerates_padding(self) -> bool:
         """Whether prompts of different length can share a step, the shorter ones padded on the right.
 
-        Only tests and programs for earlier releases read this: a first stage reads one prompt in each step.
+        Only tests and programs for earlier releases read this: a first stage prefills one prompt in each step.
 
         Keys and values of padding are masked and rolled away. A recurrent state also includes the padding, and the
         model must undo that. In mlx-lm 0.32.2, nemotron_h does not: of two prompts of 11 and 2 tokens, the second gets
@@ -219,7 +219,7 @@ class Stepper:
         On the CPU path, it returns when the result is computed. On the GPU path, reading the result waits for it.
 
         Returns:
-            On the last stage: logits [rows, vocabulary] if the step samples, else None. If its single row has guesses,
+            On the last stage: logits [rows, vocabulary] if the step samples, else None. If its single row has draft tokens,
             there are logits for each of its tokens. On other stages: the arrays for
             the next stage (activations); () if the step has no rows.
 
@@ -335,7 +335,7 @@ class Stepper:
 
         Args:
             control: the recall step.
-            tokens: all tokens of the session. Kept caches are usable up to the first token that differs.
+            tokens: all tokens of the session. The prefix cache is usable up to the first token that differs.
 
         Raises:
             ProtocolError: the step does not match this stage's state.
@@ -358,7 +358,7 @@ class Stepper:
         return Kept(len(trace.tokens), entry.lowest, replays=trace.promised and not start, replays_from=start)
 
     def _usable_length(self, entry: Entry | None, shared: int) -> int:
-        """How many of the first `shared` tokens the kept caches can provide: the same on all tensor ranks."""
+        """How many of the first `shared` tokens the prefix cache can provide: the same on all tensor ranks."""
 
         def usable(length: int) -> int:
             return length if entry and (length == entry.length or entry.lowest <= length) else 0
@@ -480,13 +480,13 @@ class Stepper:
                 taken = taken or StepOutputs(self._produced, outputs, tokens.shape[1])
                 trace.log.append(taken, row, count)
         if not self._cache_sizes:
-            distinct = {id(own): own for own in cache}.values()  # with shadows, as in the size of kept caches
+            distinct = {id(own): own for own in cache}.values()  # with shadows, as in the size of the prefix cache
             self._cache_sizes = [size for own in distinct for size in _sizes(own)]
             self._count_cache_sizes()
         self.sessions.evict_to_fit()
 
     def _count_cache_sizes(self) -> None:
-        """Tell the session table what a token and a session take."""
+        """Set the bytes per token and per session in the session table."""
         sessions = self._sessions
         chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, sessions.max_sessions)
         sessions.token_bytes = sessions.fixed_bytes = 0

@@ -40,7 +40,7 @@ class TensorGroup:
     def __init__(self, rank: int, size: int) -> None:
         self._rank, self._size = rank, size
         self.exchange: Exchange | None = None
-        """None while there are no other ranks, such as during a warm-up: then each sum is this rank's own part."""
+        """None while there are no other ranks, such as during a warm-up: then each all-reduce gives this rank's own part."""
 
         self.mlx_group: mx.distributed.Group | None = None
         """MLX's group of the same ranks, if it adds up the results. `exchange` is still needed for other agreements."""
@@ -181,7 +181,7 @@ def _take_over_sums() -> None:
 
 
 def _sharded_norm(self: Any, x: mx.array) -> mx.array:
-    """MiniMax's RMS norm over the heads of all ranks. mlx-lm compiles it, and a compiled function cannot wait for our sums."""
+    """MiniMax's RMS norm over the heads of all ranks. mlx-lm compiles it, and compiled code cannot wait for our all-reduce."""
     wide = x.astype(mx.float32)
     mean = _all_sum(wide.square().sum(-1, keepdims=True), group=self.group) / (x.shape[-1] * self.group.size())
     return (wide * mx.rsqrt(mean + self.eps) * self.weight).astype(x.dtype)
@@ -213,9 +213,9 @@ def _all_gather(x: mx.array, *, group: Any = None, **options: Any) -> mx.array:
 
 
 def _computed(exchanged: mx.array) -> mx.array:
-    """Compute `exchanged` now. Otherwise MLX would leave out what a rank does not need, such as the last sum on ranks without
-    the LM head, and the others would wait for it. And after the loss of a rank, only the first sum fails: any further one
-    waits forever, so none may be begun before.
+    """Compute `exchanged` now. Otherwise MLX would leave out what a rank does not need, such as the last all-reduce on
+    ranks without the LM head, and the others would wait for it. And after the loss of a rank, only the first all-reduce fails:
+    any further one waits forever, so none may be begun before.
     """
     mx.eval(exchanged)
     return exchanged
