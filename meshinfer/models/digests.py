@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from meshinfer.base.errors import CorruptModel
 from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
 
 
@@ -18,6 +19,21 @@ def sha256_of(path: Path, watch: ProgressObserver) -> str:
             done += len(chunk)
             watch(f"verifying {path.name}", done, total)
     return digest.hexdigest()
+
+
+def verify_download(path: Path, what: str, expected: str | None, watch: ProgressObserver) -> str:
+    """Compare a downloaded file with the SHA-256 that its source announced, if any. Returns the file's SHA-256.
+
+    Raises:
+        CorruptModel: they differ. The file is deleted, so that the next pull fetches it again.
+    """
+    found = sha256_of(path, watch)
+    if expected is not None and expected != found:
+        path.unlink()
+        raise CorruptModel(
+            f"{what} arrived with sha256 {found}", expected=expected, do="pull again: only this file is fetched again"
+        )
+    return found
 
 
 def digest_of(directory: Path, files: Iterable[Path]) -> str:

@@ -31,7 +31,7 @@ from filelock import FileLock, Timeout
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.digests import sha256_of
+from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.disk import directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
@@ -376,14 +376,8 @@ class ModelStore:
             )
         files: list[ModelFile] = []
         for path in named_files(staging.files):
-            name, found = stored_name(path), sha256_of(path, watch)
-            if (expected := promised.get(name, found)) != found:
-                path.unlink()
-                raise CorruptModel(
-                    f"{name} of {model_id} arrived with sha256 {found}",
-                    expected=expected,
-                    do="pull again: only this file is fetched again",
-                )
+            name = stored_name(path)
+            found = verify_download(path, f"{name} of {model_id}", promised.get(name), watch)
             files.append(ModelFile(name, path.stat().st_size, found))
         if not as_listed:
             belonging = {stored_name(path) for path in model_files(staging.files)}

@@ -24,8 +24,8 @@ from huggingface_hub.errors import HfHubHTTPError
 from huggingface_hub.utils import build_hf_headers
 
 from meshinfer import __version__
-from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
-from meshinfer.models.digests import sha256_of
+from meshinfer.base.errors import BadInput, PeerLost
+from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
 from meshinfer.models.formats.filenames import CONFIG
@@ -50,7 +50,7 @@ from meshinfer.models.store import PartialModel
 MAIN = "main"
 """The hub's name for the newest revision."""
 _MAX_TIMEOUT_SECONDS = 3600.0
-_ANSWER_SECONDS = min(max(30.0, float(constants.HF_HUB_ETAG_TIMEOUT)), _MAX_TIMEOUT_SECONDS)
+_RESPONSE_SECONDS = min(max(30.0, float(constants.HF_HUB_ETAG_TIMEOUT)), _MAX_TIMEOUT_SECONDS)
 _SILENCE_SECONDS = min(max(SILENCE_SECONDS, float(constants.HF_HUB_DOWNLOAD_TIMEOUT)), _MAX_TIMEOUT_SECONDS)
 _DOWNLOADS_AT_ONCE = 4
 """One connection to the hub's CDN rarely uses a fast link fully; more than 8 exceed its rate limit."""
@@ -117,7 +117,7 @@ class HubRepository:
 
     def list_files(self, watch: ProgressObserver) -> tuple[str, list[HubFile]]:
         def ask() -> tuple[str, list[HubFile]]:
-            found = HfApi().model_info(self.name, files_metadata=True, timeout=_ANSWER_SECONDS)
+            found = HfApi().model_info(self.name, files_metadata=True, timeout=_RESPONSE_SECONDS)
             files = [
                 HubFile(
                     sibling.rfilename, sibling.size, sibling.lfs.sha256 if sibling.lfs else str(sibling.blob_id or "")
@@ -195,10 +195,8 @@ class HubRepository:
             CorruptModel: a file's digest differs from the hub's. It is deleted.
         """
         for file in self.fetch(revision, files, staging, watch):
-            path = staging.files / file.name
-            if file.sha256 and (found := sha256_of(path, watch)) != file.sha256:
-                path.unlink()
-                raise CorruptModel(f"{file.name} arrived with sha256 {found}", expected=file.sha256, do="pull again")
+            if file.sha256:
+                verify_download(staging.files / file.name, file.name, file.sha256, watch)
 
     def fetch_headers(
         self,
@@ -243,7 +241,7 @@ class HubRepository:
 
             def ask() -> HubFile:
                 url = hf_hub_url(self.name, file.name, revision=revision)
-                found = get_hf_file_metadata(url, timeout=_ANSWER_SECONDS)
+                found = get_hf_file_metadata(url, timeout=_RESPONSE_SECONDS)
                 size_bytes = found.size if file.size_bytes is None else file.size_bytes
                 return replace(file, size_bytes=size_bytes, etag=file.etag or found.etag or "")
 

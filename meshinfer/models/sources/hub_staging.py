@@ -8,9 +8,9 @@ from __future__ import annotations
 import shutil
 from collections.abc import Collection
 
-from meshinfer.base.errors import BadInput, CorruptModel, Refused
+from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import ModelId
-from meshinfer.models.digests import sha256_of
+from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.filenames import TOKENIZER, is_weights, stored_name
 from meshinfer.models.formats.own_code import is_code
@@ -47,14 +47,7 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
         listed = [HubFile(file.name, file.size_bytes, file.sha256) for file in wanted]
         repository.fetch(revision, listed, staging, watch)
         for file in wanted:
-            path = staging.files / file.name
-            if (found := sha256_of(path, watch)) != file.sha256:
-                path.unlink()
-                raise CorruptModel(
-                    f"{file.name} of {model_id} arrived with sha256 {found}",
-                    expected=file.sha256,
-                    do="pull again: only this file is fetched again",
-                )
+            verify_download(staging.files / file.name, f"{file.name} of {model_id}", file.sha256, watch)
         new = {file.name: with_checksums(staging.files, file, watch) for file in index.files if file.name in names}
         index = PieceIndex(tuple(new.get(file.name, file) for file in index.files))
         write_description(staging.root / INDEX, info, index)

@@ -142,7 +142,7 @@ class PieceExchange:
         stored = self.stored(request.model_id, request.digest)
         end = request.offset + request.length
         if stored is None:
-            raise UnknownModel(f"this node has nothing of {request.model_id} with digest {request.digest[:16]}…")
+            raise _not_stored(request)
         if request.name == PIECES:
             return encode(stored.index)[request.offset : end]
         held, data, buffer = stored.held, bytearray(), piece_buffer()
@@ -164,7 +164,7 @@ class PieceExchange:
             info = self._store.info(request.model_id)
             if info is not None and info.card.digest == request.digest:
                 return PiecesOffer(None)
-            raise UnknownModel(f"this node has nothing of {request.model_id} with digest {request.digest[:16]}…")
+            raise _not_stored(request)
         addresses = self._transport.addresses()
         hosts = tuple(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses))
         offer = self._server.offer_files(request.certificate_der, hosts[:MAX_HOSTS], PieceFiles.of(stored))
@@ -235,8 +235,7 @@ class PieceExchange:
             if missing:
                 await trio.sleep(0.5 * 2**tries if tries else 0)
                 offers = await self._offers(info, holders)
-        await trio.to_thread.run_sync(part.list_ranges)
-        _sync_soon(part)
+        await _finish(part)
         return part
 
     async def take_staged(
@@ -261,8 +260,7 @@ class PieceExchange:
             done = total - sum(piece.length for piece in needed if piece.number not in part.held)
             report = partial(_report, progress, done, total)
             await self._fetch_pieces(part, missing, offers, read_chunk, report)
-        await trio.to_thread.run_sync(part.list_ranges)
-        _sync_soon(part)
+        await _finish(part)
         return _files_with_more(part, needed)
 
     def keep_own(self, stored: StoredPieces, request: ShareRequest) -> tuple[str, ...]:
@@ -355,17 +353,15 @@ class PieceExchange:
 
         async def ask(node: NodeId) -> None:
             try:
-                answer = decode(PiecesOffer, await self._call(node, MODEL_PIECES, request, CALL_SECONDS))
+                reply = decode(PiecesOffer, await self._call(node, MODEL_PIECES, request, CALL_SECONDS))
             except MeshinferError as error:
                 failures.append(error)
                 return
-            if answer.offer is not None:
+            if reply.offer is not None:
                 known = self._best_host(node)
-                hosts = tuple(dict.fromkeys((known, *answer.offer.hosts) if known else answer.offer.hosts))
-                offer = replace(answer.offer, hosts=hosts[:MAX_HOSTS])
-                found.append(
-                    Holder(node, offer, answer.index_bytes, answer.index_checksum, answer.held, answer.hub_source)
-                )
+                hosts = tuple(dict.fromkeys((known, *reply.offer.hosts) if known else reply.offer.hosts))
+                offer = replace(reply.offer, hosts=hosts[:MAX_HOSTS])
+                found.append(Holder(node, offer, reply.index_bytes, reply.index_checksum, reply.held, reply.hub_source))
 
         async with trio.open_nursery() as nursery:
             for node in nodes[:MAX_HOLDERS]:
@@ -426,8 +422,16 @@ def _files_with_more(part: ModelPart, needed: Iterable[Piece]) -> tuple[str, ...
     return tuple(dict.fromkeys(piece.file for piece in needed if piece.number not in held))
 
 
-def _sync_soon(part: ModelPart) -> None:
-    """Syncing gigabytes takes seconds, and nothing waits for it: after a crash the pieces are found by their checksums."""
+def _not_stored(request: ModelChunkRequest | PiecesRequest) -> UnknownModel:
+    return UnknownModel(f"this node has nothing of {request.model_id} with digest {request.digest[:16]}…")
+
+
+async def _finish(part: ModelPart) -> None:
+    """Let the engine read the fetched pieces, and sync them in the background.
+
+    Syncing gigabytes takes seconds, and nothing waits for it: after a crash the pieces are found by their checksums.
+    """
+    await trio.to_thread.run_sync(part.list_ranges)
     threading.Thread(target=_sync, args=(part,), name="sync layers", daemon=True).start()
 
 

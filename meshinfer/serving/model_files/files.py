@@ -165,11 +165,8 @@ class ModelFiles:
 
         if stored := await trio.to_thread.run_sync(self._exchange.parts.find, model_id, digest):
             await _with_progress(lambda watch: stored.drop_damaged(choose(stored.index), watch), progress)
-        holders, reader = self._holders(info), self._reader(info)
         try:  # without the lock: a seat must not wait for a pull of the whole model
-            part = await self._exchange.fetch(
-                info, lambda index: index.common, holders, reader, lambda _done, _total: None, for_rank=ranks > 1
-            )
+            part = await self._fetch_pieces(info, lambda index: index.common, for_rank=ranks > 1)
         except NotShared as error:
             if held is not None:  # of another version
                 raise
@@ -177,19 +174,15 @@ class ModelFiles:
             return await self.path(model_id, progress)
         can_load(part.files)
         with self._shown(model_id, start, end, progress) as note:
-            return (await self._fetch_layers(self._exchange, info, choose, note, for_rank=ranks > 1)).files
+            return (await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)).files
 
     async def copy_layers(self, placement: Placement, start: int, end: int) -> None:
         """Fetch the files of layers that another node runs, slowly. Raises as `path` does."""
         info = await self._cards.get(placement.model_id)
-        if self._exchange is None:
-            raise Refused("this node stores no parts of models")
         if info.card.digest != placement.model_digest:
             raise Refused(f"{placement.model_id} is another version now than when it was placed")
         with self._shown(placement.model_id, start, end) as note:
-            await self._fetch_layers(
-                self._exchange, info, _layers(start, end, placement.layer_count), note, is_spare=True
-            )
+            await self._fetch_pieces(info, _layers(start, end, placement.layer_count), note, is_spare=True)
 
     async def take_share(self, request: ShareRequest, source: NodeId) -> tuple[str, ...]:
         """Fetch and keep the files of some layers, as far as there are any now. Returns the files with further ones.
@@ -198,21 +191,19 @@ class ModelFiles:
         """
         info, start, end = request.info, request.start, request.end
         model_id, digest = info.card.model_id, info.card.digest
-        if self._exchange is None:
-            raise Refused("this node stores no parts of models")
+        exchange = self._require_exchange()
         if source == self._node_id:
-            stored = await trio.to_thread.run_sync(self._exchange.stored, model_id, digest)
+            stored = await trio.to_thread.run_sync(exchange.stored, model_id, digest)
             if stored is not None and not isinstance(stored, ModelPart):
-                return await trio.to_thread.run_sync(self._exchange.keep_own, stored, request)
+                return await trio.to_thread.run_sync(exchange.keep_own, stored, request)
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if held is not None and held.card.digest == digest:
             return ()
         with self._shown(model_id, start, end) as note:
             if request.is_staged:
-                reader = self._reader(info, source)
-                return await self._exchange.take_staged(request, source, reader, note)
+                return await exchange.take_staged(request, source, self._reader(info, source), note)
             choose = partial(pieces_of_share, request)
-            await self._fetch_layers(self._exchange, info, choose, note, for_rank=request.ranks > 1)
+            await self._fetch_pieces(info, choose, note, for_rank=request.ranks > 1)
             return ()
 
     async def text_directory(self, model_id: ModelId) -> Path:
@@ -231,18 +222,22 @@ class ModelFiles:
             is_only_here = self._holders(info)() == [self._node_id]
             return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
 
-    async def _fetch_layers(
+    def _require_exchange(self) -> PieceExchange:
+        if self._exchange is None:
+            raise Refused("this node stores no parts of models")
+        return self._exchange
+
+    async def _fetch_pieces(
         self,
-        exchange: PieceExchange,
         info: ModelInfo,
         choose: ChoosePieces,
-        progress: Callable[[int, int], None],
+        progress: Callable[[int, int], None] = lambda _done, _total: None,
         *,
         is_spare: bool = False,
         for_rank: bool = False,
     ) -> ModelPart:
         """Fetch the chosen pieces that are missing here. See `PieceExchange.fetch`."""
-        holders, reader = self._holders(info), self._reader(info)
+        exchange, holders, reader = self._require_exchange(), self._holders(info), self._reader(info)
         return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
     async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False) -> None:
@@ -259,23 +254,15 @@ class ModelFiles:
             progress(Progress(f"copying {model_id} from other nodes", done_bytes, total_bytes))
 
         async with self._fetching.hold(model_id):
-            part = await self._fetch_all_pieces(info, copying)
+            try:
+                part = await self._fetch_pieces(info, lambda index: index.pieces, copying) if self._exchange else None
+            except NotShared as error:
+                log.warning("%s: copying its files in control messages", error)
+                part = None
             reader, watch = self._reader(info), ProgressObserver(progress=shown)
             await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces)
         if part is not None and self._exchange is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)
-
-    async def _fetch_all_pieces(self, info: ModelInfo, progress: Callable[[int, int], None]) -> ModelPart | None:
-        """A part that has all of the model; None if no node can send pieces of it."""
-        if self._exchange is None:
-            return None
-        try:
-            return await self._exchange.fetch(
-                info, lambda index: index.pieces, self._holders(info), self._reader(info), progress
-            )
-        except NotShared as error:
-            log.warning("%s: copying its files in control messages", error)
-            return None
 
     @contextmanager
     def _shown(
@@ -312,7 +299,7 @@ class ModelFiles:
                 failed.clear()
             node = next(node for node in holders if node not in failed)
             try:
-                answer = await self._call(node, MODEL_CHUNK, encode(request), CHUNK_CALL_SECONDS)
+                reply = await self._call(node, MODEL_CHUNK, encode(request), CHUNK_CALL_SECONDS)
             except (PeerLost, DeadlineExceeded):
                 failed.add(node)
                 raise
@@ -321,7 +308,7 @@ class ModelFiles:
                     raise
                 failed.add(node)  # it has only a part of the model, or none any more
                 return await read(request)
-            return decode(ModelChunk, answer)
+            return decode(ModelChunk, reply)
 
         return read
 

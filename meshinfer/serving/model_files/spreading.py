@@ -41,12 +41,10 @@ from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import TAKE_SHARE, ModelFile, ModelInfo, ShareRequest, ShareTaken
 
 log = logging.getLogger(__name__)
+
 ANSWER_SECONDS = 30.0
 KEEP_SECONDS = 3 * ANSWER_SECONDS
 """How long a result is kept for a node that does not ask again."""
-
-Take = Callable[[ShareRequest, NodeId], Awaitable[tuple[str, ...]]]
-"""`ModelFiles.take_share`"""
 FILES_AT_ONCE = 4
 """As many as are downloaded in parallel. With fewer, a fast connection to the hub is not used fully."""
 CALL_SECONDS = ANSWER_SECONDS + 20.0
@@ -56,6 +54,8 @@ RETRY_SECONDS = 2.0
 TRIES = 3
 """Consecutive attempts in which no node makes progress."""
 
+Take = Callable[[ShareRequest, NodeId], Awaitable[tuple[str, ...]]]
+"""`ModelFiles.take_share`"""
 ReportProgress = Callable[[Progress], None]
 ShowPreview = Callable[[ModelId, Workload, Constraints], Awaitable[Preview]]
 
@@ -314,7 +314,7 @@ class Spreading:
         failures = 0
         while True:
             try:
-                answer = decode(
+                reply = decode(
                     ShareTaken, await self._this_node.mesh.call(node, TAKE_SHARE, encode(request), CALL_SECONDS)
                 )
             except (PeerLost, DeadlineExceeded):
@@ -323,8 +323,8 @@ class Spreading:
                     raise
                 await trio.sleep(RETRY_SECONDS * failures)
                 continue
-            if answer.is_complete:
-                return answer.missing
+            if reply.is_complete:
+                return reply.missing
             failures = 0
 
     async def _keep_only_share(self, info: ModelInfo) -> None:
