@@ -52,11 +52,11 @@ _log = logging.getLogger("meshinfer.http")
 GRACE_SECONDS = 2.0
 
 # Time for which an idle connection stays open. Clients reuse theirs for 60 s, Go's for 90 s; if the server closes one
-# first, a request that is just on its way fails. Raising this keeps more connections of clients that never close them.
+# first, a request in flight fails. Raising this keeps more connections of clients that never close them.
 KEEP_ALIVE_SECONDS = 120.0
 
-# Connections that wait to be accepted. With the usual 128, the system drops some if more clients come at once, and lets them wait
-# for a second or more.
+# Length of the accept backlog. With the usual 128, the kernel drops connections in a burst, which delays them
+# by a second or more.
 BACKLOG = 1024
 
 
@@ -76,7 +76,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
     """Create the ASGI app of this node. `library` loads tokenizers; None: in this process.
 
     Raises:
-        BadInput: the API needs a key (see `guard`), or a setting is invalid.
+        BadInput: the API needs a key (see `auth`), or a setting is invalid.
     """
     if settings.api_heartbeat_seconds <= 0:
         raise BadInput(f"api_heartbeat_seconds is {settings.api_heartbeat_seconds}", expected="more than 0")
@@ -124,7 +124,7 @@ async def serve(
     config.errorlog = _log
     config.graceful_timeout = GRACE_SECONDS
     config.include_server_header = False
-    # A query for a placement may name 256 nodes in each of its lists. The default of 16 KiB refuses that without a body.
+    # A query for a placement may name 256 nodes in each of its lists. The default of 16 KiB rejects that without a body.
     config.h11_max_incomplete_size = 64 * 1024
     config.keep_alive_timeout = KEEP_ALIVE_SECONDS
     # The default closes a connection after 1000 requests, while a busy client is still using it.
@@ -142,7 +142,7 @@ def listen(settings: Settings) -> socket.socket:
     """Listen on the API's address. Early connections wait until `serve` runs.
 
     Raises:
-        BadInput: the address is not available, or needs a key (see `guard`).
+        BadInput: the address is not available, or needs a key (see `auth`).
     """
     require_key(settings)
     host, port = settings.api_host, settings.api_port
@@ -205,4 +205,4 @@ async def _answer_http_exception(request: Request, error: Exception) -> Response
 async def _answer_bug(request: Request, error: Exception) -> Response:
     """The server logs the traceback. The client only learns that there was an error."""
     del error
-    return _respond(request, MeshinferError("this node made a mistake", do="look into its log"))
+    return _respond(request, MeshinferError("internal error", do="look into its log"))

@@ -9,9 +9,9 @@
 
 Any web page can make its visitor's browser send requests to `http://127.0.0.1:52415`. There are three defences:
 
-- CORS headers are only sent to origins that the operator allowed (`origins`), so that other pages cannot read
+- CORS headers are only sent to origins that the operator allowed (`cors`), so that other pages cannot read
   responses.
-- Requests with the `Origin` of another site are refused, because forms can send requests without CORS.
+- Requests with the `Origin` of another site are rejected, because forms can send requests without CORS.
 - On loopback, the `Host` header must name this machine or be allowed by the operator. Otherwise a page could point its
   own domain to 127.0.0.1 (DNS rebinding) and have the same origin.
 
@@ -53,7 +53,7 @@ _log = logging.getLogger("meshinfer.http")
 # on every node, and the page contains the form for the key.
 OPEN_PATHS = frozenset(("/healthz", "/readyz", "/", "/docs", "/openapi.json"))
 MOST_TOLD = 20
-"""Refusals that are logged. Any web page can cause them, with any name."""
+"""Maximum number of rejections to log. Any web page can cause them, with any name."""
 
 
 def is_loopback(host: str) -> bool:
@@ -81,7 +81,7 @@ def require_key(settings: Settings) -> None:
 
 
 class Guard:
-    """ASGI middleware that assigns request ids and refuses clients that may not use the API."""
+    """ASGI middleware that assigns request ids and rejects clients that may not use the API."""
 
     def __init__(self, app: ASGIApp, settings: Settings, new_request_id: Callable[[], str]) -> None:
         """Raises BadInput if the API needs a key (see `require_key`), or an allowed origin or host is invalid."""
@@ -95,7 +95,7 @@ class Guard:
         self._cookies = SignInCookies(settings.api_key)
         self._new_request_id = new_request_id
         self._told: set[str] = set()
-        """The refusals that were logged."""
+        """The rejections that were already logged."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -131,7 +131,7 @@ class Guard:
         return await response(scope, receive, send_with_id)
 
     def objection(self, headers: Headers, path: str) -> MeshinferError | None:
-        """The error for a request that is refused; None if it is allowed."""
+        """The error for a request that is rejected; None if it is allowed."""
         if self._has_key(headers):
             return None
         if not self._needs_key:
@@ -147,7 +147,7 @@ class Guard:
         return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
 
     def _tell(self, refusal: str) -> None:
-        """Log a refusal, once: browsers and desktop apps do not show its text to their users."""
+        """Log a rejection, once: browsers and desktop apps do not show its text to their users."""
         if refusal not in self._told and len(self._told) < MOST_TOLD:
             self._told.add(refusal)
             _log.warning("refused a request: %s", refusal)
@@ -197,7 +197,7 @@ def _offered_keys(headers: Headers) -> list[str]:
 
 
 def _is_same_origin(headers: Headers) -> bool:
-    """Whether the browser or a proxy says that the page has the address of the request. That may be any address."""
+    """Whether the browser or a proxy reports that the page has the address of the request. That may be any address."""
     public = own_origins(forwarded(headers, "host"))
     return headers.get("sec-fetch-site") == "same-origin" or headers.get("origin", "").lower() in public
 
@@ -206,7 +206,7 @@ def _no_key() -> NotAllowed:
     return NotAllowed(
         "the API key is missing or wrong",
         expected=" or ".join(("`Authorization: Bearer KEY`", *(f"`{name}: KEY`" for name in KEY_HEADERS))),
-        do="ask the person who runs this node for the key",
+        do="ask the node's operator for the key",
     )
 
 

@@ -51,14 +51,14 @@ class RunnerEntry:
     active_bytes: int
     """Memory as counted by the engine: weights, caches and temporary arrays."""
     cache_bytes: int
-    """Keys and values of its sessions."""
+    """KV cache of its sessions."""
     kept_bytes: int
-    """Memory for sessions that may be reopened."""
+    """Memory of the prefix cache."""
     sessions: int
     steps: int
     tokens: int
     recomputed_tokens: int
-    """Tokens that were computed again for reopened sessions."""
+    """Tokens that were recomputed for resumed sessions."""
     peak_engine_bytes: int = 0
     """The highest `active_bytes` since the runner started, loading included."""
     peak_process_bytes: int = 0
@@ -110,7 +110,7 @@ class Backend(Protocol):
         ...
 
     def warnings(self) -> tuple[Warned, ...]:
-        """What this agent has warned its user of since its start. The last one comes last."""
+        """This agent's warnings since its start, oldest first."""
         ...
 
     def join_code(self) -> str | None:
@@ -142,7 +142,7 @@ class Backend(Protocol):
 
     @property
     def pulls(self) -> Pulls:
-        """Gets models to this node, from other nodes or the hub."""
+        """Pulls models to this node, from other nodes or the hub."""
         ...
 
     async def cancel_pull(self, model_id: ModelId, node_id: NodeId) -> bool:
@@ -174,7 +174,7 @@ class Backend(Protocol):
         ...
 
     async def remember(self, place: Place) -> None:
-        """Place this model so again after a restart, until it is unloaded."""
+        """Place this model in the same way after a restart, until it is unloaded."""
         ...
 
     async def forget(self, model_id: ModelId) -> bool:

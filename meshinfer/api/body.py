@@ -30,7 +30,7 @@ FEW_VALUES = 10_000
 # One at a time, because each such thread delays the event loop by a few milliseconds.
 _large_bodies = trio.CapacityLimiter(1)
 
-# Escaped or as bytes. Only `parse_in_steps` replaces lone ones.
+# Surrogates, escaped or as bytes. Only `parse_in_steps` replaces lone surrogates.
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]")
 
 

@@ -1,4 +1,4 @@
-"""What to type into programs that use a node: `meshinfer connect` and the page show these lines.
+"""Configuration snippets for client programs: `meshinfer connect` and the page show them.
 
 In a template, `{address}`, `{model}`, `{key}` and `{context}` stand for the values of a node. Quotes belong to the
 template: single ones in shell commands, double ones elsewhere.
@@ -172,7 +172,7 @@ name = "meshinfer"
 base_url = "{address}/v1"
 env_key = "MESHINFER_API_KEY"
 wire_api = "responses\"""",
-        "In one step: meshinfer launch codex. These lines belong into ~/.codex/config.toml. "
+        "In one step: meshinfer launch codex. These lines belong in ~/.codex/config.toml. "
         f"Start it with MESHINFER_API_KEY={{key}} codex. {_AGENT_HINT}",
     ),
     "opencode": Client(
@@ -188,7 +188,7 @@ wire_api = "responses\"""",
     }
   }
 }""",
-        "In one step: meshinfer launch opencode. These lines belong into ~/.config/opencode/opencode.json. "
+        "In one step: meshinfer launch opencode. These lines belong in ~/.config/opencode/opencode.json. "
         f"{_AGENT_HINT}",
     ),
     "qwen-code": Client(
@@ -237,7 +237,7 @@ Model:        {model}""",
     apiBase: "{address}/v1"
     apiKey: "{key}"
     roles: [chat, edit]""",
-        "These lines belong into ~/.continue/config.yaml.",
+        "These lines belong in ~/.continue/config.yaml.",
     ),
     "cline": Client(
         "Cline",
@@ -262,7 +262,7 @@ Context Window Size:   {context}""",
     }
   }
 }""",
-        "These lines belong into Zed's settings.json. Start Zed with MESHINFER_API_KEY={key}, or enter the key in its "
+        "These lines belong in Zed's settings.json. Start Zed with MESHINFER_API_KEY={key}, or enter the key in its "
         f"settings of LLM providers. {_AGENT_HINT}",
     ),
     "vscode": Client(
@@ -287,7 +287,7 @@ Context Window Size:   {context}""",
     ]
   }
 ]""",
-        f"These lines belong into the file that the command Chat: Open Language Models (JSON) opens. {_AGENT_HINT}",
+        f"These lines belong in the file that the command Chat: Open Language Models (JSON) opens. {_AGENT_HINT}",
     ),
 }
 """By the name that `meshinfer connect` takes."""

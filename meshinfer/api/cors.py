@@ -18,7 +18,7 @@ from starlette.datastructures import Headers
 from meshinfer.base.errors import BadInput
 
 PREFLIGHT_SECONDS = 600
-"""How long browsers may remember that an origin is allowed. After a restart without it, an app is refused that late."""
+"""How long browsers may cache a preflight response. A removed origin can keep working for this long."""
 
 # Other text is never repeated in a command that people may copy.
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://(?:[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::[0-9]{1,5})?")
@@ -88,7 +88,7 @@ def is_preflight(method: str, request: Headers) -> bool:
 
 
 class AllowedOrigins:
-    """The origins that the operator let in."""
+    """The origins that the operator allowed."""
 
     def __init__(self, origins: Iterable[str]) -> None:
         """Raises BadInput if one is invalid (see `parse_origin`)."""
@@ -117,6 +117,6 @@ class AllowedOrigins:
 
 
 def option_for(option: str, value: str) -> str:
-    """The advice that lets this caller in. Empty if its name could not be typed as it is."""
+    """The hint on how to allow this caller. Empty if its name is not safe to paste into a shell."""
     pattern = _ORIGIN if option == "--allow-origin" else _HOST
     return f"if you trust it, start the agent with {option} {value}" if pattern.fullmatch(value.casefold()) else ""

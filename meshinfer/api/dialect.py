@@ -32,24 +32,24 @@ class Tools:
     """The functions that the model may call."""
 
     definitions: tuple[Mapping[str, Any], ...]
-    """In OpenAI's form: `{"type": "function", "function": {"name": …, "description": …, "parameters": schema}}`."""
+    """In OpenAI's format: `{"type": "function", "function": {"name": …, "description": …, "parameters": schema}}`."""
     required: bool = False
-    """The answer must be a call."""
+    """The completion must be a tool call."""
     only: str | None = None
-    """The answer must be a call of this function."""
+    """The completion must be a call of this function."""
     parallel: bool = True
-    """The answer may have several calls."""
+    """The completion may have several calls."""
 
 
 @dataclass(frozen=True, slots=True)
 class AnswerFormat:
-    """What the text of an answer has to match. The last stage samples only tokens that lead there."""
+    """Structured output: the format that a completion must match. The last stage samples only tokens that conform to it."""
 
     kind: Literal["json_object", "json_schema", "regex", "lark"]
     source: str = ""
     """The schema as JSON text, the regular expression or the grammar."""
     is_strict: bool = False
-    """Refuse schemas with keywords that no grammar can express. Otherwise these are ignored."""
+    """Reject schemas with keywords that no grammar can express. Otherwise these are ignored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +58,13 @@ class GenerationInput:
 
     model_id: ModelId
     messages: tuple[Mapping[str, Any], ...] = ()
-    """In the form that chat templates expect."""
+    """In the format that chat templates expect."""
     continues_last: bool = False
-    """If the last message is from the assistant, it is the beginning of the answer. Otherwise a new answer follows it."""
+    """If the last message is from the assistant, continue it. Otherwise a new completion follows it."""
     template_arguments: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Further variables for the chat template, such as `enable_thinking`."""
     choices: int = 1
-    """Number of independent answers to each prompt. Those to the first prompt come first."""
+    """Number of independent completions to each prompt. Those to the first prompt come first."""
     max_new_tokens: int | None = None
     """None: as many as fit into the usable context. 0: only check the prompt."""
     stops: tuple[str, ...] = ()
@@ -73,19 +73,19 @@ class GenerationInput:
     sampling: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The given fields of `wire.records.Sampling`, without the seed."""
     exact_prompt: ExactPrompt | None = None
-    """Replaces `messages`. The answer then has exactly `max_new_tokens` tokens: end-of-sequence does not end it."""
+    """Replaces `messages`. The completion then has exactly `max_new_tokens` tokens: end-of-sequence does not end it."""
     prompts: tuple[str | tuple[int, ...], ...] = ()
     """Texts or token ids to continue, without a chat template. They replace `messages`."""
     only_counted: bool = False
     """Only count the tokens of the prompt, which may be longer than the context. Needs `max_new_tokens=0`."""
     echo: bool = False
-    """Begin each answer with its prompt from `prompts`."""
+    """Begin each completion with its prompt from `prompts`."""
     plain_prompt: str | None = None
     """The text to continue instead of `messages` if the model has no chat template. None: this is an error."""
     context_tokens: int | None = None
     """Context to reserve at least, and beyond which `truncates` drops turns, if it is more than the agent's `--context`."""
     keep_alive_seconds: float | None = None
-    """After the answer, free the model's memory when it has been idle for this long. None: as its nodes say."""
+    """After the request, unload the model when it has been idle for this long. None: use its nodes' settings."""
     unload: bool = False
     """Free the model's memory at the end, on all nodes."""
     tools: Tools | None = None
@@ -93,13 +93,13 @@ class GenerationInput:
     truncates: bool = False
     """Drop the oldest of `messages` if they do not fit (`truncation`). Otherwise that is an error."""
     suffix: str = ""
-    """The text after the answer. With it, `prompts` are the texts before the answer (fill-in-the-middle)."""
+    """The text after the completion. With it, `prompts` are the texts before the completion (fill-in-the-middle)."""
     dry_breakers: tuple[str, ...] = ()
     """Texts across which DRY sees no repetition."""
 
     @property
     def answers(self) -> int:
-        """Number of answers to all prompts."""
+        """Number of completions to all prompts."""
         return self.choices * max(1, len(self.prompts))
 
     @property
@@ -109,7 +109,7 @@ class GenerationInput:
 
 @dataclass(frozen=True, slots=True)
 class TextPiece:
-    """The next text of answer `index`."""
+    """The next text of completion `index`."""
 
     index: int
     delta: TextDelta
@@ -117,10 +117,10 @@ class TextPiece:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """When the tokens of one answer reached this node, on its monotonic clock."""
+    """When the tokens of one completion reached this node, on its monotonic clock."""
 
     started_at: float = 0.0
-    """Start of the session, after the prompt was tokenised."""
+    """Start of the session, after the prompt was tokenized."""
     token_times: tuple[float, ...] = ()
     """Only recorded for exact prompts."""
     node_ids: tuple[NodeId, ...] = ()
@@ -134,12 +134,12 @@ class Timing:
 
 
 AnswerEnd = FinishReason | Literal["tool_calls"]
-"""Why an answer ended. `tool_calls`: it calls functions, and the client answers with their results."""
+"""Why a completion ended. `tool_calls`: it calls tools, and the client sends their results."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """Answer `index` is complete."""
+    """Completion `index` is complete."""
 
     index: int
     reason: AnswerEnd
@@ -154,22 +154,22 @@ class Usage:
 
     prompt_tokens: int
     completion_tokens: int
-    """Tokens of all its answers, including stop tokens."""
+    """Tokens of all its completions, including stop tokens."""
     reasoning_tokens: int = 0
-    """Those of `completion_tokens` that are reasoning."""
+    """The reasoning tokens among `completion_tokens`."""
     cached_tokens: int = 0
-    """Those of `prompt_tokens` that were not computed again."""
+    """The prefix cache hits among `prompt_tokens`."""
     dropped_messages: int = 0
     """Number of old messages that were left out of the prompt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One complete answer."""
+    """One complete completion."""
 
     text: str
     delta: TextDelta
-    """The whole answer in one delta, with its reasoning, tool calls and log-probabilities."""
+    """The whole completion in one delta, with its reasoning, tool calls and log-probabilities."""
     reason: AnswerEnd
     stop: str | None
     timing: Timing = Timing()
@@ -185,7 +185,7 @@ class Dialect(Protocol):
     def begin(self, usage: Usage) -> bytes:
         """The start of a stream, before its first piece. The number of prompt tokens is known.
 
-        A sign of life may come earlier, while the model is being loaded.
+        A heartbeat may come earlier, while the model is being loaded.
         """
         ...
 
@@ -194,7 +194,7 @@ class Dialect(Protocol):
     def ended(self, ended: Ended) -> bytes: ...
 
     def complete(self, usage: Usage) -> bytes:
-        """The end of a stream after all answers have ended."""
+        """The end of a stream after all completions have ended."""
         ...
 
     def failed(self, error: MeshinferError) -> bytes:
@@ -218,7 +218,7 @@ GenerationEvent = TextPiece | Ended | Waiting | MeshinferError | Literal["comple
 
 @dataclass(frozen=True, slots=True)
 class RequestFacts:
-    """What an adapter knows of a request besides its body."""
+    """The context of a request besides its body."""
 
     request_id: str
     """32 hex digits. Protocols add a prefix, such as `chatcmpl-`."""
@@ -227,7 +227,7 @@ class RequestFacts:
     heartbeat_as_delta: bool = False
     """`Settings.api_heartbeat_as_delta`."""
     model: str = ""
-    """The name of the model as the client wrote it. The body has the id if only this mesh knows what it means."""
+    """The name of the model as the client wrote it. The body has the id if the name was resolved against this mesh's models."""
 
 
 Adapter = Callable[[Mapping[str, Any], RequestFacts], tuple[GenerationInput, Dialect]]

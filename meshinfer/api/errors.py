@@ -1,4 +1,4 @@
-"""Converts errors to HTTP: status, headers, and the body in each form (`protocols` says which one a path has). Pure.
+"""Converts errors to HTTP: status, headers, and the body in each format (`protocols` selects the format by path). Pure.
 
 | code                     | status | a client should                         |
 |--------------------------|--------|-----------------------------------------|
@@ -35,7 +35,7 @@ class BadParameter(BadInput):
 
 
 class UnsupportedParameter(BadParameter):
-    """A part of the protocol that is not supported. Such parts are refused instead of ignored."""
+    """A part of the protocol that is not supported. Such parts are rejected instead of ignored."""
 
     code = "unsupported_parameter"
 
@@ -106,7 +106,7 @@ _STATUS = {
     "deadline_exceeded": 504,
 }
 
-# The errors that pass. Detecting a lost node and placing its model again takes a few seconds. Queues move faster.
+# Transient errors. Detecting a lost node and placing its model again takes a few seconds. Queues move faster.
 # `node_leaving` is not among them: after waiting, a client would ask this node again, but it will be gone.
 _RETRY_AFTER_SECONDS = {"queue_full": "1", "no_room": "5", "peer_lost": "5"}
 
@@ -150,9 +150,9 @@ def status_of(error: MeshinferError) -> int:
 
 
 def headers_of(error: MeshinferError) -> dict[str, str]:
-    """Whether and when to repeat the request. OpenAI's and Anthropic's clients obey both headers."""
+    """Whether and when to retry the request. OpenAI's and Anthropic's clients honour both headers."""
     retry_after = _RETRY_AFTER_SECONDS.get(error.code)
-    # Without the second header these clients repeat every 409 and 5xx twice, each time for up to 10 minutes.
+    # Without the second header these clients retry every 409 and 5xx twice, each time for up to 10 minutes.
     return {"retry-after": retry_after} if retry_after else {"x-should-retry": "false"}
 
 
@@ -163,7 +163,7 @@ def openai_body(error: MeshinferError) -> dict[str, Any]:
     param = error.param if isinstance(error, BadParameter) else None
     message = str(error)
     if isinstance(error, ContextExceeded) and error.prompt_tokens:
-        # OpenAI's words. LiteLLM and many agents look for them, and then compact the conversation.
+        # OpenAI's wording. LiteLLM and many agents look for them, and then compact the conversation.
         tokens, most = error.prompt_tokens
         message = (
             f"This model's maximum context length is {most + 1} tokens. "
@@ -178,7 +178,7 @@ def anthropic_body(error: MeshinferError) -> dict[str, Any]:
     kind = _ANTHROPIC_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
     message = str(error)
     if isinstance(error, ContextExceeded) and error.prompt_tokens:
-        # Claude Code reads these words and numbers, and then makes the conversation shorter.
+        # Claude Code parses this wording and the numbers, and then compacts the conversation.
         message = "prompt is too long: {} tokens > {} maximum: {}".format(*error.prompt_tokens, message)
     elif isinstance(error, UnknownModel):
         message += " Claude Code takes its models from ANTHROPIC_MODEL and ANTHROPIC_DEFAULT_HAIKU_MODEL."
@@ -200,8 +200,8 @@ def meshinfer_error_in(error: BaseException) -> MeshinferError | None:
 
 
 def drop_tracebacks(error: BaseException | None) -> None:
-    """Call this for an error that is answered. Its frames refer to it and to the request, whose values would otherwise stay
-    until a garbage collection, which stops the agent.
+    """Call this after sending an error. Its frames refer to it and to the request, whose values would otherwise stay alive
+    until a garbage collection, which pauses the agent.
     """
     if error is not None and error.__traceback__ is not None:
         error.__traceback__ = None

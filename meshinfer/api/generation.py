@@ -1,7 +1,7 @@
 """Runs one request from `GenerationInput` to the last token, independent of protocol and HTTP.
 
-`Generation.run` shows the steps: load the tokenizer, tokenise the prompt, check it against the usable context, and
-run one session per answer, a few at a time. It reports events to a channel without a buffer, so a client that reads
+`Generation.run` shows the steps: load the tokenizer, tokenize the prompt, check it against the usable context, and
+run one session per answer, a few at a time. It reports events to an unbuffered channel, so a client that reads
 slowly slows down only its own sessions. Errors are reported instead of raised, so that they can be encoded in the
 client's protocol.
 """
@@ -42,13 +42,13 @@ from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 DEADLINE_GRACE_SECONDS = 2.0
 
 MAX_SESSIONS_OF_REQUEST = 8
-"""Number of answers of one request that are generated at the same time; the others follow. With more, other requests
+"""Number of completions of one request that are generated at the same time; the others follow. With more, other requests
 wait longer for this node."""
 _REQUESTS_PER_TURN = 128
 """Other tasks run after this many sessions are prepared, which takes 2 to 5 ms."""
 
 MOST_COUNTED_TOKENS = 500_000
-"""If only the number of tokens is wanted, much longer prompts are estimated. The exact way keeps Python's interpreter lock
+"""If only the token count is requested, much longer prompts are estimated. An exact count holds the GIL
 while it copies the tokens, for 80 ms with 8 MB of text."""
 
 
@@ -58,9 +58,9 @@ class PreparedSessions:
 
     model: TextSide
     requests: tuple[GenerateRequest, ...]
-    """One per answer."""
+    """One per completion."""
     echoes: tuple[str, ...]
-    """The text with which each answer begins."""
+    """The text with which each completion begins."""
     stops: tuple[str, ...]
 
 
@@ -77,7 +77,7 @@ class Generation:
         metrics: Metrics,
         random_bits: Callable[[int], int] = secrets.randbits,
     ) -> None:
-        """`request_id` has 32 hex digits and is also the session id of the first answer."""
+        """`request_id` has 32 hex digits and is also the session id of the first completion."""
         self.ask = ask
         self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(ask.answers))
         self.concurrent_sessions = min(ask.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
@@ -122,7 +122,7 @@ class Generation:
                     await unload_idle(self._backend, self.ask.model_id)
         except trio.TooSlowError:
             return DeadlineExceeded(
-                f"no complete answer after {deadline:.0f} s", do="request fewer tokens, or try again"
+                f"no complete response after {deadline:.0f} s", do="request fewer tokens, or try again"
             )
         except (MeshinferError, BaseExceptionGroup) as error:
             ours = meshinfer_error_in(error)
@@ -149,7 +149,7 @@ class Generation:
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
         tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget)
-        # In a thread, because templates and long prompts take tens of milliseconds, which would delay all tokens.
+        # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
             prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
             self._prompt_tokens = sum(len(prompt.token_ids) for prompt in prompts)
@@ -166,7 +166,7 @@ class Generation:
         if exact_output and longest + exact_output > usable:
             raise ContextExceeded(
                 "output_tokens",
-                f"prompt and answer take {longest + exact_output} tokens, and the context of {ask.model_id} is {usable}",
+                f"prompt and completion take {longest + exact_output} tokens, and the context of {ask.model_id} is {usable}",
                 expected=f"at most {usable} tokens in total",
                 do=f"request fewer tokens{_more_context(card, longest + exact_output - 1)}",
             )
@@ -312,13 +312,13 @@ def _too_long(
 
 
 def _more_context(card: ModelCard, tokens: int) -> str:
-    """How to get a context of more than `tokens`, as the end of a remedy. Empty if the model cannot have that many."""
+    """The remedy for a context of more than `tokens`, as a suffix of the hint. Empty if the model does not allow that many."""
     longest = card.max_context_tokens
     return f", or free memory or add a laptop: the model allows {longest} tokens" if longest > tokens else ""
 
 
 def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings: Settings, prompt_tokens: int) -> int:
-    """Number of tokens for prompt and answer together: the reserved context, or the one that would be reserved.
+    """Number of tokens for prompt and completion together: the reserved context, or the one that would be reserved.
 
     Broken instances only count if the prompt needs their context, because after a repair it may be smaller.
     """
@@ -337,12 +337,12 @@ def usual_context(card: ModelCard, settings: Settings) -> int:
 
 
 def session_id_for(request_id: str, answer: int) -> SessionId:
-    """The session id of one answer of a request."""
+    """The session id of one completion of a request."""
     return SessionId(request_id if answer == 0 else digest_hex(request_id.encode(), answer.to_bytes(4, "big")))
 
 
 def seed_for(seed: int, answer: int) -> int:
-    """The 64-bit seed of one answer of a request. It depends only on `seed` and the answer's index, and is `seed` for the
+    """The 64-bit seed of one completion of a request. It depends only on `seed` and the completion's index, and is `seed` for the
     first.
     """
     if answer == 0:

@@ -54,7 +54,7 @@ ADAPTERS: Mapping[str, Adapter] = {
 
 
 class InferenceApi:
-    """The endpoints of `ADAPTERS`, OpenAI's Responses, which this node remembers, tokenising, and POST /v1/cancel/{id}."""
+    """The endpoints of `ADAPTERS`, OpenAI's stored Responses, tokenization, and POST /v1/cancel/{id}."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class InferenceApi:
             body = with_mesh_name(given, lambda: (entry.model_id for entry in self._backend.models()))
             request_id = request.state.request_id
             name = given.get("model")
-            name = name if isinstance(name, str) else ""  # the adapter refuses it
+            name = name if isinstance(name, str) else ""  # the adapter rejects it
             facts = RequestFacts(request_id, int(time.time()), self._settings.api_heartbeat_as_delta, name)
             if is_whole and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
                 ask, dialect = adapt(body, facts)
@@ -122,7 +122,7 @@ class InferenceApi:
                 cancelled = await self._backend.cancel(session_id) or cancelled
         if not cancelled:
             raise NotFound(
-                f"no request {named[:64]!r} runs through this node",
-                do="send this to the node that received the request; complete answers cannot be cancelled",
+                f"no request {named[:64]!r} is running on this node",
+                do="send this to the node that received the request; complete responses cannot be cancelled",
             )
         return JSONResponse({"id": named, "cancelled": True})

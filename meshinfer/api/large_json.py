@@ -1,8 +1,8 @@
 """Parses and writes large JSON in a thread, in small steps that let the event loop run in between. Pure.
 
-A parser in C keeps Python's global lock until it returns: 32 MiB take it 20 ms if they are one text, but 2 s if they are
-small values. Meanwhile no other thread runs. Here structure is read in Python, which lets other threads run every few
-milliseconds, and only texts in C, in pieces. That is slower by a factor of 5 to 10.
+A parser in C holds the GIL until it returns: 32 MiB take 20 ms as one string, but 2 s as
+small values. Meanwhile no other thread runs. Here the structure is parsed in Python, which releases the GIL every few
+milliseconds, and only strings are parsed in C, in chunks. That is slower by a factor of 5 to 10.
 
 Results and rules match `pydantic_core.from_json`: at most 200 levels, no NaN. But a lone surrogate becomes
 U+FFFD: JavaScript and Java make one whenever they cut a text in the middle of an emoji.
@@ -21,7 +21,7 @@ from meshinfer.base.long_text import STEP_CHARACTERS, join_in_steps, pieces_of
 from meshinfer.text.encoding import without_lone_surrogates
 
 MAX_VALUES = 1_000_000
-"""They take a second or two, and 100 MB. The longest conversations have about 50,000, so more are a mistake."""
+"""Parsing this many takes a second or two, and 100 MB. The longest conversations have about 50,000 values."""
 MAX_DEPTH = 200
 MAX_KEYS = 100_000
 """Limit for one object. Python grows, copies and frees a dictionary in one step: up to 60 ms with 500,000 keys."""
@@ -112,9 +112,9 @@ class _Parser:
         return value
 
     def _next(self) -> str:
-        """The next character that is no space; empty at the end."""
+        """The next character that is not whitespace; empty at the end."""
         match = _SPACE.match(self._source, self._at)
-        assert match is not None, "it matches nothing too"
+        assert match is not None, "the pattern also matches the empty string"
         self._at = match.end()
         return self._source[self._at : self._at + 1].decode("latin-1")
 
@@ -146,7 +146,7 @@ class _Parser:
         self._at += 1
         while True:
             match = _TEXT.match(self._source, self._at)
-            assert match is not None, "it matches nothing too"
+            assert match is not None, "the pattern also matches the empty string"
             if match.end() == self._at:
                 break
             pieces.append(_unescaped(match[0]))

@@ -1,4 +1,4 @@
-"""Finds the model of this mesh that a client or a command means. Pure.
+"""Resolves the model name from a client or a command to a model of this mesh. Pure.
 
 People write `gpt2` for `openai-community/gpt2`. Ollama's clients write `llama3.2:1b`, and add `:latest` to names without a tag,
 also when they use OpenAI's protocol. Commands also accept any unambiguous part of a name. HTTP clients do not: their
@@ -20,7 +20,7 @@ _SEPARATORS = re.compile(r"[-_:\s]")
 
 
 def with_mesh_name(body: Mapping[str, Any], held: Callable[[], Iterable[ModelId]]) -> Mapping[str, Any]:
-    """`body`, with the id of the model that its `model` means if that follows only from what this mesh holds."""
+    """`body`, with its `model` replaced by an id if the name can only be resolved against this mesh's models."""
     name = body.get("model")
     if not isinstance(name, str) or len(name) > 256:
         return body

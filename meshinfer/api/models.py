@@ -26,7 +26,7 @@ _Fact = TypeVar("_Fact")
 CARD_SECONDS = 2.0
 """How long a list waits for the cards of models on other nodes."""
 
-# As OpenRouter, vLLM and Anthropic call it.
+# The field names of OpenRouter, vLLM and Anthropic.
 _CONTEXT_FIELDS = ("context_length", "max_model_len", "max_input_tokens")
 
 
@@ -85,7 +85,7 @@ class ModelsApi:
 
     @described(answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:
-        """The models of the mesh, those on their way to a node, and those that can be pulled by a short name."""
+        """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
         del request
         held = self._backend.models()
         contexts = await self._contexts(held)

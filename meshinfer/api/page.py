@@ -1,10 +1,10 @@
-"""GET /: the page for people, and GET /docs: the description of the API. Its files lie in `api/web`; they are plain ES modules and load nothing from elsewhere.
+"""GET /: the web UI, and GET /docs: the API reference. Their files are in `api/web`; they are plain ES modules and load nothing from elsewhere.
 
 The two documents name all other files below a digest of the whole page, so a browser keeps those files for good: the
 next visit costs one request, and a new version of the node never runs with files of an old one.
 
 The files contain nothing about this node, so they need no API key. The page asks the API for the rest, and shows a form
-for the key if that is refused (see `sign_in`).
+for the key if that is rejected (see `sign_in`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _TYPES = {
 }
 _HEADERS = {
     # Texts from users, models and nodes are only inserted as text nodes. If that ever failed, this policy would still
-    # refuse inline scripts, and Chromium every assignment of HTML.
+    # reject inline scripts, and Chromium every assignment of HTML.
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types"
@@ -81,14 +81,14 @@ class PageApi:
 
     @described(media_types=("text/html", "text/plain"))
     async def _index(self, request: Request) -> Response:
-        """The page for people, if the client accepts HTML; a greeting for clients of Ollama otherwise."""
+        """The web UI, if the client accepts HTML; a greeting for clients of Ollama otherwise."""
         if "text/html" not in request.headers.get("accept", ""):
             return PlainTextResponse(OLLAMA_GREETING, headers={"cache-control": "no-cache", "vary": "accept"})
         return self._document(request, "index.html")
 
     @described(media_types=("text/html",))
     async def _docs(self, request: Request) -> Response:
-        """A page that shows this description."""
+        """A page that displays the API reference."""
         return self._document(request, "docs.html")
 
     @described(media_types=("text/html", "text/css", "text/javascript", "image/svg+xml", "text/plain"))

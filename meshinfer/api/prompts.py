@@ -1,4 +1,4 @@
-"""Tokenises the prompts of a request: a conversation, texts to continue, token ids, or an exact prompt. Pure."""
+"""Tokenizes the prompts of a request: a conversation, texts to continue, token ids, or an exact prompt. Pure."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from meshinfer.text.interface import TextSide
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """One tokenised prompt."""
+    """One tokenized prompt."""
 
     token_ids: tuple[int, ...]
     echo: str = ""
-    """The text with which its answers begin."""
+    """The text with which its completions begin."""
     grammar: str = ""
-    """What its answers have to match (`structured_output`). Empty: anything."""
+    """What its completions have to match (`structured_output`). Empty: anything."""
     dropped_messages: int = 0
 
 
@@ -39,7 +39,7 @@ def tokenised_prompts(
 
     Raises:
         BadInput: `ask` is a conversation, and the model has no chat template or its template rejects it; or the format of
-            the answer cannot be compiled.
+            the completion cannot be compiled.
         BadParameter: a given token id is not in the vocabulary, or the model has no tokens for a suffix.
         PromptTooLong: a prompt certainly has more than `most_tokens`.
     """

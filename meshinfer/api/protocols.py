@@ -1,7 +1,7 @@
 """The protocols of the API: their paths, where clients send the key, and the form of their errors. Pure.
 
 A request may fail before it reaches its adapter (`inference.ADAPTERS`): the key is wrong, or the path does not exist. The error
-must still have the protocol's form, or the client cannot read it.
+must still have the protocol's format, or the client cannot read it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ApiProtocol:
 PROTOCOLS = (
     ApiProtocol(
         name="Ollama",
-        about="For programs for Ollama.",
+        about="For clients of Ollama's API.",
         paths=re.compile(r"/api(/.*)?", re.DOTALL),
         error_body=ollama_body,
         error_type=OllamaError,
@@ -72,5 +72,5 @@ def protocol_of(path: str) -> ApiProtocol:
 
 
 def error_body(path: str, error: MeshinferError) -> dict[str, Any]:
-    """The body of an error response, in the form of the protocol that `path` belongs to."""
+    """The body of an error response, in the format of the protocol that `path` belongs to."""
     return protocol_of(path).error_body(error)

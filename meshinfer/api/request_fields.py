@@ -77,8 +77,8 @@ def without_nulls(value: Mapping[str, Any]) -> dict[str, Any]:
 def refuse_misspelt(
     given: Mapping[str, Any], known: Collection[str], inside: str = "", foreign: Mapping[str, str] | None = None
 ) -> None:
-    """For objects whose unknown fields are ignored: refuse those that look like a misspelling of a known one.
-    `foreign` has other protocols' names for known fields. They are refused, too.
+    """For objects whose unknown fields are ignored: reject those that look like a misspelling of a known one.
+    `foreign` has other protocols' names for known fields. They are rejected, too.
 
     Raises:
         UnsupportedParameter: `given` has such a field.
@@ -91,7 +91,7 @@ def refuse_misspelt(
 
 @lru_cache(maxsize=1024)  # a conversation may have the same unknown fields in thousands of messages
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
-    """The one that `name` misspells. 0.85 is above the likeness of different names such as `min_p` and `top_p`."""
+    """The known field that `name` misspells. 0.85 is above the similarity of distinct names such as `min_p` and `top_p`."""
     return next(iter(get_close_matches(name, known, n=1, cutoff=0.85)), None)
 
 
@@ -128,7 +128,7 @@ TextContent = Annotated[Any, WithJsonSchema({"anyOf": [{"type": "string"}, {"typ
 
 
 _THOUGHTS = ("thinking", "redacted_thinking", "reasoning")
-"""Parts that some clients store with an answer. Chat templates leave out thoughts of earlier turns as well."""
+"""Parts that some clients store with a response. Chat templates leave out the reasoning of earlier turns as well."""
 
 
 def join_parts(content: Any) -> Any:
@@ -160,7 +160,7 @@ def text_field(given: Mapping[str, Any], name: str, path: str) -> str:
     """The text `name` of the object at `path`.
 
     Raises:
-        BadParameter: it is missing, or no text.
+        BadParameter: it is missing, or not a string.
     """
     value = given.get(name)
     if not isinstance(value, str):
@@ -169,7 +169,7 @@ def text_field(given: Mapping[str, Any], name: str, path: str) -> str:
 
 
 def parsed_arguments(text: str) -> Any:
-    """The arguments of a function call, because chat templates convert them to JSON. Invalid JSON stays a string."""
+    """The arguments of a tool call, because chat templates convert them to JSON. Invalid JSON stays a string."""
     try:
         return parse_in_steps(encode_in_steps(text))
     except ValueError:

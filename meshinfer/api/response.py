@@ -3,7 +3,7 @@
 The status of a streamed response waits for the first token or error, so that early failures get a proper HTTP status
 and error body. After `api_first_token_wait_seconds` without either (the model is still being placed or loaded, or the
 prompt is long) it is sent as 200, followed by heartbeats. Later errors are reported inside the stream, in the
-protocol's form.
+protocol's format.
 
 When the client disconnects, the whole generation is cancelled: one task only waits for that. This also works for
 responses that are not streamed.
@@ -30,7 +30,7 @@ from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.wire.requests import Generated, Waiting
 
 FAREWELL_SECONDS = 60.0
-"""Time for the client to receive what is already generated. A laptop takes up to half a minute to change its Wi-Fi."""
+"""Time for the client to receive what is already generated. A laptop takes up to half a minute to switch Wi-Fi networks."""
 
 
 class GenerationResponse:
@@ -60,17 +60,15 @@ class GenerationResponse:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
-                # Without a buffer, so that a client that does not read stops its own generation.
+                # Unbuffered, so that a client that does not read stops its own generation.
                 report, happenings = trio.open_memory_channel[GenerationEvent](0)
                 nursery.start_soon(self._generate, report, nursery.cancel_scope)
                 await (self._stream if self._dialect.stream else self._whole)(happenings, out)
                 nursery.cancel_scope.cancel()
         except MeshinferError as error:
             await out.fail(error)
-        except (
-            Exception
-        ):  # a bug; the server says 500 and logs it, unless the stream has begun, which must not just end
-            await out.fail(MeshinferError("this node made a mistake", do="look into its log")) if out.begun else None
+        except Exception:  # a bug; the server logs it and sends 500, or an error event if the stream has begun
+            await out.fail(MeshinferError("internal error", do="look into its log")) if out.begun else None
             raise
 
     def _headers(self) -> dict[str, str]:
@@ -102,7 +100,7 @@ class GenerationResponse:
                 waiting = happening
                 if not (out.begun and news):
                     continue
-                # The client learns the reason for a pause when it starts: a repair, or loading after it.
+                # The client learns the reason for a pause when it starts: a failover, or loading after it.
                 await out.write(self._dialect.sign_of_life(waiting))
             elif isinstance(happening, MeshinferError):
                 if self._streams_context_error and isinstance(happening, ContextExceeded):

@@ -1,4 +1,4 @@
-"""Finds the route that a client means, and says which ones exist if there is none.
+"""Normalises request paths, and lists the available routes if none matches.
 
 Base URLs are typed by hand and joined to paths by clients, so the same route is asked for in several spellings:
 
@@ -69,7 +69,7 @@ def not_found(request: Request, error: HTTPException) -> NotFound:
 def wrong_method(request: Request) -> tuple[MethodNotAllowed | None, str]:
     """The error for a path that has no such method, and the value of the `Allow` header.
 
-    There is no error for OPTIONS, which only asks for that header. It gets no CORS headers (see `guard`).
+    There is no error for OPTIONS, which only asks for that header. It gets no CORS headers (see `auth`).
     """
     # Starlette's own header only has the methods of the path's first route. A path may have one route per method.
     matching = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]

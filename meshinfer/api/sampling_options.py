@@ -1,4 +1,4 @@
-"""The sampling options of all protocols: each is honoured or refused by name. Pure.
+"""The sampling options of all protocols: each is honoured or rejected by name. Pure.
 
 Clients also send the options of llama.cpp, vLLM and text-generation-webui, in any protocol, and often all of them with
 the values that switch them off. So neutral values are accepted, and so are the details of a sampler that is off.
@@ -50,7 +50,7 @@ _ONLY_IN_OPENAI: Mapping[str, tuple[Any, ...]] = {"n": (1,), "best_of": (1,), "g
 IGNORED_DETAILS = frozenset(
     ("mirostat_tau", "mirostat_eta", "dynatemp_exponent", "smoothing_curve", "negative_prompt", "adaptive_decay")
 )
-"""Details of samplers that are refused unless they are off."""
+"""Details of samplers that are rejected unless they are off."""
 
 SYNONYMS: Mapping[str, str] = {
     "repeat_penalty": "repetition_penalty",
@@ -75,7 +75,7 @@ _DETAILS: tuple[tuple[Mapping[str, float], tuple[str, ...]], ...] = (
 
 
 def _few_biases(biases: Any) -> Any:
-    """Refuse too many before each is checked: the errors of 500,000 wrong ones would stop all other threads for 2 s."""
+    """Check the length first: building errors for 500,000 invalid items would hold the GIL for 2 s."""
     if isinstance(biases, dict) and len(biases) > MAX_BIASES:
         sizes = {"field_type": "Dictionary", "max_length": MAX_BIASES, "actual_length": len(biases)}
         raise PydanticKnownError("too_long", sizes)

@@ -46,8 +46,8 @@ from starlette.types import ASGIApp
 from meshinfer.system.sockets import set_send_timeout
 
 AT_ONCE = 4
-"""Tasks that continue in one pass. A request begins in 20 to 30 steps of 0.2 ms, one in each pass, so it meets the beginnings of
-many others. Raising it makes passes longer, and lets nothing begin sooner."""
+"""Tasks that continue in one pass. Starting a request takes 20 to 30 steps of 0.2 ms, one per pass, so it overlaps with the start of
+many others. Raising this makes passes longer, and starts no request sooner."""
 
 
 class Turns:
@@ -61,7 +61,7 @@ class Turns:
         self._places = trio.Semaphore(at_once)
 
     async def wait(self) -> None:
-        """Return when it is the turn of this task."""
+        """Wait until this task may continue."""
         async with self._places:
             await trio.lowlevel.checkpoint()
 
@@ -69,7 +69,7 @@ class Turns:
 _log = logging.getLogger("meshinfer.http")
 
 PATIENCE_SECONDS = 60.0
-"""Time without data read or acknowledged after which a client counts as gone. A laptop that changes its Wi-Fi is
+"""Time without data read or acknowledged after which a client counts as gone. A laptop that switches Wi-Fi networks is
 offline for 10 to 30 s. Raising this keeps the sessions of vanished machines longer."""
 LAST_SECONDS = 1.0
 """Time for the current write when the server is cancelled."""
@@ -222,7 +222,7 @@ class _Connection(TCPServer):
             await self._close()
 
     async def _read_data(self) -> None:
-        """Hand what the client sends to the protocol, and tell it when the client has left."""
+        """Pass the client's data to the protocol, and notify it when the client disconnects."""
         pieces, unhandled = trio.open_memory_channel[bytes](READ_AHEAD_PIECES)
         handled = trio.Event()
         async with trio.open_nursery() as nursery:
@@ -230,7 +230,7 @@ class _Connection(TCPServer):
             with suppress(trio.ClosedResourceError, trio.BrokenResourceError):
                 while data := bytes(await self.stream.receive_some(MAX_RECV)):
                     await pieces.send(data)
-                await self.turns.wait()  # many clients may leave together
+                await self.turns.wait()  # many clients may disconnect at once
                 await pieces.send(b"")
             pieces.close()
             with trio.move_on_after(HANDLING_SECONDS):

@@ -125,12 +125,12 @@ class SignInApi:
         key, link = str(body.get("key", "")), str(body.get("link", ""))
         if link and not self._cookies.use_link(link):
             raise NotAllowed(
-                "this link was used before, or is too old",
+                "this link was already used, or has expired",
                 expected="a link that `meshinfer up` printed less than an hour ago",
                 do="type the API key, or start the node again for a new link",
             )
         if not link and not hmac.compare_digest(key.encode(), self._key):
-            raise NotAllowed("this is not the API key of this node", do="ask the person who runs this node for the key")
+            raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
         cookie = self._cookies.new_cookie(host_name(request.headers.get("host", "")), _page_origin(request))
         return self._with_cookie(request, cookie, COOKIE_SECONDS)
 
@@ -153,7 +153,7 @@ class SignInApi:
 
 
 def _is_https(request: Request) -> bool:
-    """Whether the browser uses HTTPS. Its `Origin` also tells that behind a proxy that adds no headers."""
+    """Whether the browser uses HTTPS. Its `Origin` also shows that behind a proxy that adds no headers."""
     origin_scheme = request.headers.get("origin", "").partition(":")[0]
     return "https" in (request.scope["scheme"], forwarded(request.headers, "proto"), origin_scheme)
 

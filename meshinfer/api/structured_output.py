@@ -1,4 +1,4 @@
-"""Which grammar an answer has to match, by the format and the tools of its request. Pure."""
+"""Structured output: selects the grammar for a completion from the request's format and tools. Pure."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
 
 def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:
-    """The grammar of the answers to one prompt; empty if any text will do. Call this in a thread.
+    """The grammar of the completions to one prompt; empty if any text will do. Call this in a thread.
 
-    `is_chat`: the prompt is a conversation, so the answer may have reasoning and calls.
+    `is_chat`: the prompt is a conversation, so the completion may have reasoning and calls.
 
     Raises:
         BadInput: the format cannot be compiled, or is too large.
@@ -25,7 +25,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     if (asked is None and not must_call) or ask.only_counted:
         return ""
     if not model.stop_token_ids:
-        raise BadInput(f"{ask.model_id} has no token that ends an answer, so no format can be enforced")
+        raise BadInput(f"{ask.model_id} has no end-of-sequence token, so structured output is not possible")
     text = grammar_of(asked.kind, asked.source, is_strict=asked.is_strict) if asked and not must_call else ""
     if not is_chat:
         return text
@@ -37,7 +37,7 @@ def grammar_for(ask: GenerationInput, model: TextSide, prompt_ids: Sequence[int]
     grammar = answer_grammar(model, prompt_ids, text=text, tools=definitions, parallel_calls=parallel)
     if len(grammar) > MAX_GRAMMAR_CHARS:
         raise BadInput(
-            f"the schemas of the tools and the answer have {len(grammar)} characters",
+            f"the schemas of the tools and the response have {len(grammar)} characters",
             expected=f"at most {MAX_GRAMMAR_CHARS}",
             do="offer fewer tools",
         )

@@ -1,6 +1,6 @@
 """Converts pydantic's validation errors to `BadParameter`, with the value and what was expected. Pure.
 
-Only numbers and short strings are quoted. Of longer values the error contains the size, because they may be prompts.
+Only numbers and short strings are quoted. For longer values the error gives only the size, because they may be prompts.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _EXPECTED: Mapping[str, str] = {
     "string_too_long": "at most {max_length}",
     "too_short": "at least {min_length}",
     "too_long": "at most {max_length}",
-    # Raised by `openai_chat`, with a description of its own.
+    # Raised by `openai.chat`, with a description of its own.
     "part": "text parts, and no others",
 }
 

@@ -113,7 +113,7 @@ def answer_of(response: httpx.Response, url: str) -> Any:
         body = response.json()
     except ValueError as error:
         raise ProtocolError(
-            f"{url} answered {response.status_code} with something that is not JSON",
+            f"{url} returned status {response.status_code} with a body that is not JSON",
             expected="a meshinfer agent",
             do="check --api; another program may use this port",
         ) from error
@@ -172,7 +172,7 @@ def _no_agent(error: httpx.ConnectError | httpx.ConnectTimeout, url: str) -> NoA
             what, do="start one with `meshinfer up`, or name another with --home, --api ADDRESS or MESHINFER_API"
         )
     if _is_unknown_name(error):
-        return NoAgent(f"{what}: this network knows no {host!r}", do="use the IP address of that machine")
+        return NoAgent(f"{what}: cannot resolve {host!r}", do="use the IP address of that machine")
     return NoAgent(
         f"{what}. Programs on other machines reach an agent only if it was started for them",
         do=f"run `meshinfer up --api-host 0.0.0.0 --api-key SECRET` on {host}, or leave out --api: this machine's own "

@@ -1,4 +1,4 @@
-"""Decides to which agent a command sends its requests, and which of the mesh's models it means.
+"""Selects the agent that a command talks to, and resolves model names against its mesh.
 
 1. The agent that `--api` or MESHINFER_API names.
 2. Otherwise the agent of the home, at any address of its API.
@@ -66,7 +66,7 @@ def mesh_model_ids(url: str, api_key: str) -> list[str]:
 
 
 def usable_context(url: str, api_key: str, model: str) -> int | None:
-    """The tokens that a conversation with this model can reach on this mesh; None if the agent does not say."""
+    """The maximum context of this model on this mesh, in tokens; None if the agent does not report it."""
     return next((each.get("context_length") for each in _models(url, api_key) if each["model_id"] == model), None)
 
 
@@ -78,5 +78,5 @@ def _models(url: str, api_key: str) -> list[Any]:
         return get(url, api_key, "/models")["models"]
     except NoAgent:
         raise
-    except MeshinferError:  # the request that follows will say what is wrong
+    except MeshinferError:  # the next request reports the error
         return []

@@ -14,10 +14,10 @@ from meshinfer.cli import (
     config,
     connect,
     inventory,
+    join,
     launch,
     leave,
     load,
-    membership,
     models,
     plan,
     service,
@@ -34,7 +34,7 @@ from meshinfer.cli.share.command import share
 from meshinfer.cli.terminal import err, is_verbose, show_error
 
 _UsageError: type[Exception] = typer.BadParameter.__mro__[1]
-"""Every invalid command line. typer does not export this class."""
+"""The base class of all usage errors. typer does not export it."""
 
 # Commands of Ollama, vLLM, Docker and other tools, and their equivalents here.
 COMMANDS: Mapping[str, str] = {
@@ -68,12 +68,12 @@ class _UnknownCommand(MeshinferError):
 
 
 class _Group(PlainGroup):
-    """Knows what other tools call its commands."""
+    """Suggests our equivalent for another tool's command."""
 
     other_words: Mapping[str, str] = {}
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        # While the shell completes a line, it may have anything.
+        # During shell completion the line may contain anything.
         if not ctx.resilient_parsing and args[0] not in self.commands and (do := advice(self.other_words, args)):
             raise _UnknownCommand(f"there is no command {args[0]!r}", do=do)
         return super().resolve_command(ctx, args)
@@ -143,8 +143,8 @@ app.command(rich_help_panel="This node")(up.up)
 app.command("serve", rich_help_panel="This node", help="The same as `up`.")(up.up)
 app.command(rich_help_panel="This node")(leave.leave)
 app.command(rich_help_panel="This node")(leave.restart)
-app.command(rich_help_panel="This node")(membership.join)
-app.command(rich_help_panel="This node")(membership.invite)
+app.command(rich_help_panel="This node")(join.join)
+app.command(rich_help_panel="This node")(join.invite)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
 app.command(rich_help_panel="This node")(doctor)
 app.command(rich_help_panel="This node")(share)

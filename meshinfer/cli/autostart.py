@@ -1,4 +1,4 @@
-"""Provides what a command needs for an answer: a running agent, the model's files, and the loaded model."""
+"""Provides what a command needs to generate: a running agent, the model's files, and the loaded model."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _has_new_code(home: Path) -> bool:
 
 def _print_started(url: str, home: Path) -> None:
     option = home_option(home)
-    err.print("The agent runs in the background now.")
+    err.print("The agent is now running in the background.")
     for label, text in (
         ("Page and API", url),
         ("Add a laptop", f"meshinfer invite{option}"),
@@ -100,10 +100,10 @@ def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
 
 
 def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
-    """The whole name of what `meshinfer pull` is to get, if `what` is a part of one.
+    """The full name of the model to pull, if `what` is a partial name.
 
     Raises:
-        UnknownModel: it is a part of several.
+        UnknownModel: it matches several models.
     """
     if is_path(what) or find_model(what):
         return what

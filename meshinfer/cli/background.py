@@ -37,7 +37,7 @@ START_SECONDS = 300.0
 """Importing libraries takes seconds. The first start also compiles the CPU kernels, for minutes on a busy machine."""
 DISCOVERY_SECONDS = 5.0
 """How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
-delays the first answer of a laptop that is alone."""
+delays the first response of a laptop that is alone."""
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
@@ -49,7 +49,7 @@ _PATH_VARIABLES = (
     "HF_HUB_CACHE",
     "SSL_CERT_FILE",
 )
-"""Made absolute: the agent works in its home, so that it keeps no disk from being unmounted."""
+"""Made absolute: the agent runs in its home directory, so that it does not block unmounting another disk."""
 _ERROR_PREFIX = "meshinfer: "
 
 
@@ -62,7 +62,8 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
     if url := api_of(home):
         if _has_lost_the_lan(home, url):
             err.print(
-                "Restarting the agent in the background, because macOS refuses it the local network.", style="dim"
+                "Restarting the agent in the background, because macOS denies it access to the local network.",
+                style="dim",
             )
             return restart_agent(home), True
         return url, False
@@ -83,7 +84,7 @@ def _has_lost_the_lan(home: Path, url: str) -> bool:
 
 
 def lan_refusal(url: str, api_key: str) -> str:
-    """The agent's warning that its system refuses it the local network; empty if it has none or does not answer."""
+    """The agent's warning that the system denies it local network access; empty if there is none or it does not respond."""
     from meshinfer.mesh.lan_access import REFUSED
 
     try:
@@ -111,8 +112,8 @@ def environment_of(home: Path) -> Mapping[str, str]:
 
 
 def restart_agent(home: Path) -> str:
-    """End the background agent in order and start it again, with the same environment. Returns its URL."""
-    settings_of(home)  # a mistake in the file must not cost the running agent
+    """Stop the background agent gracefully and restart it, with the same environment. Returns its URL."""
+    settings_of(home)  # an invalid file must not stop the running agent
     with _starting(home):
         environment = dict(environment_of(home))
         if agent_runs(home):
@@ -130,7 +131,7 @@ def await_others(url: str, api_key: str) -> list[str]:
 
 
 def is_busy(home: Path) -> bool:
-    """Whether a restart of the home's agent could end an answer or a download of the agent."""
+    """Whether a restart of the home's agent could end a response or a download of the agent."""
     url, api_key = api_of(home), api_key_of(home)
     if url is None:
         return False

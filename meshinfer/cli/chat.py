@@ -71,19 +71,21 @@ _Prompt = Annotated[
     ),
 ]
 _System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="System prompt.")]
-_MaxTokens = Annotated[int | None, typer.Option("--max-tokens", min=1, help="Maximum length of an answer, in tokens.")]
+_MaxTokens = Annotated[int | None, typer.Option("--max-tokens", min=1, help="Maximum length of a response, in tokens.")]
 _Temperature = Annotated[
     float,
     typer.Option(
         "--temperature",
         min=0,
-        help="0 always takes the likeliest token, which suits small models. Reasoning models need about 0.6.",
+        help="0 selects greedy decoding, which suits small models. Reasoning models need about 0.6.",
     ),
 ]
-_Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same answer.")]
+_Seed = Annotated[int | None, typer.Option("--seed", help="The same seed gives the same response.")]
 _Format = Annotated[
     str | None,
-    typer.Option("--format", metavar="json|SCHEMA", help="Answer in JSON: any object, or one that fits a JSON schema."),
+    typer.Option(
+        "--format", metavar="json|SCHEMA", help="Structured output: any JSON object, or one that matches a JSON schema."
+    ),
 ]
 _KeepAlive = Annotated[
     float | None,
@@ -92,7 +94,7 @@ _KeepAlive = Annotated[
         "--keep-alive",
         parser=time_limit,
         metavar="DURATION",
-        help="Unload the model after this time without requests, such as 5m. 0: after the answer. -1: no limit.",
+        help="Unload the model after this time without requests, such as 5m. 0: after the response. -1: no limit.",
     ),
 ]
 
@@ -166,7 +168,7 @@ def run(
         reserve(dials, context, concurrency)
     if question is None:
         preload(dials)
-        if only_loads or keep_alive:  # 0 waits for the first answer
+        if only_loads or keep_alive:  # 0 waits for the first response
             keep_loaded(dials)
     if not only_loads:
         _talk(dials, system, question, home, as_json=as_json, verbose=verbose)

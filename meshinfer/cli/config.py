@@ -67,7 +67,7 @@ _Name = Annotated[
 def config(context: typer.Context, home: HomeOption = None, as_json: JsonOption = False) -> None:
     """Show and change the settings that every start of the agent uses.
 
-    Options of `meshinfer up` beat environment variables, which beat the settings file.
+    Options of `meshinfer up` override environment variables, which override the settings file.
     """
     if context.invoked_subcommand is None:
         list_settings(context, home, as_json)
@@ -187,7 +187,7 @@ def _explained(home: Path, field: str, value: Any) -> str:
 def _check_memory(home: Path, limit_bytes: int) -> None:
     """Only new values are checked: an agent still starts with a smaller one from the file."""
     overhead_bytes = Settings(home=home).runner_overhead_bytes
-    with suppress(BadInput):  # the new value may correct the file's mistake
+    with suppress(BadInput):  # the new value may fix the invalid file
         overhead_bytes = settings_of(home).runner_overhead_bytes
     if shortage := memory_shortage(limit_bytes, overhead_bytes):
         raise BadInput(shortage, expected="more, such as 4GiB or 50%, or 0 for automatic")
@@ -217,14 +217,14 @@ def _secret(name: str) -> str:
 
 
 def _print_notes(home: Path, field: str | None) -> None:
-    """Say what keeps a change from having its effect."""
+    """Report anything that prevents a change from taking effect."""
     from meshinfer.cli.agent_client import is_this_machine
     from meshinfer.cli.background import runs_in_background
     from meshinfer.transport.home_lock import agent_runs
 
     notes: list[str] = []
     if field in VARIABLES and os.environ.get(VARIABLES[field]):
-        notes.append(f"{VARIABLES[field]} is set, and beats the file.")
+        notes.append(f"{VARIABLES[field]} is set, and overrides the file.")
     if field == "models_dir":
         notes.append("Models that are stored elsewhere are not moved.")
     try:

@@ -1,4 +1,4 @@
-"""`meshinfer connect`: what to type into a program so that it uses the mesh."""
+"""`meshinfer connect`: shows how to configure a client program for the mesh."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def connect(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
 ) -> None:
-    """Show what to type into a program so that it uses the mesh: OpenAI's clients, LangChain, Open WebUI, editors and more."""
+    """Show how to configure a program to use the mesh: OpenAI's clients, LangChain, Open WebUI, editors and more."""
     if client is None:
         for name, known in CLIENTS.items():
             out.print(f"{name:16}{known.title}")

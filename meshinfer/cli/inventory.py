@@ -1,4 +1,4 @@
-"""Ollama's verbs for the models at hand: `meshinfer list`, `ps`, `show` and `rm`."""
+"""Ollama's commands for local models: `meshinfer list`, `ps`, `show` and `rm`."""
 
 from __future__ import annotations
 

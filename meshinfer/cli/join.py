@@ -51,7 +51,7 @@ def join(
     if overriding:
         warning = f"The agent uses another mesh as long as {overriding} is set."
     elif agent_runs(place) and not is_known:
-        until = "`meshinfer restart`, because it is answering requests" if moves else "it is restarted"
+        until = "`meshinfer restart`, because it is serving requests" if moves else "it is restarted"
         warning = f"The running agent stays in its mesh until {until}."
     else:
         return
@@ -59,7 +59,7 @@ def join(
 
 
 def _overriding_mesh(home: Path) -> str:
-    """The setting or variable that beats the stored join code, or ""."""
+    """The setting or variable that overrides the stored join code, or ""."""
     from meshinfer.cli.background import environment_of
     from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 
@@ -93,7 +93,7 @@ def invite(home: HomeOption = None, as_json: JsonOption = False) -> None:
 
 
 def warn_of_wsl_nat() -> None:
-    """Say why other laptops cannot reach this one, if WSL is the cause."""
+    """Explain why other laptops cannot reach this one, if WSL is the cause."""
     from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
 
     if is_behind_wsl_nat():

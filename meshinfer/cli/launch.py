@@ -25,7 +25,85 @@ _LEAST_CONTEXT = 16384
 """Tokens. The first request of a coding agent has up to 12,000."""
 
 _ANSWER_TOKENS = 8192
-"""Longest answer that opencode asks for. It keeps as much of the context free."""
+"""Longest response that opencode asks for. It keeps as much of the context free."""
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """A loaded model, and the node that serves it."""
+
+    address: str
+    key: str
+    model: str
+    context_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What a coding agent is started with."""
+
+    environment: Mapping[str, str]
+    arguments: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CodingAgent:
+    program: str
+    install: str
+    start: Callable[[Served], Start]
+
+
+def _claude(served: Served) -> Start:
+    models = ("MODEL", *(f"DEFAULT_{size}_MODEL" for size in ("HAIKU", "SONNET", "OPUS")))
+    elsewhere = ("ANTHROPIC_API_KEY", *(f"CLAUDE_CODE_USE_{cloud}" for cloud in ("BEDROCK", "VERTEX", "FOUNDRY")))
+    environment = {
+        "ANTHROPIC_BASE_URL": served.address,
+        **{f"ANTHROPIC_{name}": served.model for name in models},
+        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(served.context_tokens),
+        **dict.fromkeys(elsewhere, ""),
+    }
+    # Variables in the user's settings.json would replace those of the process. The key stays out of the arguments, which
+    # other users of the machine can read.
+    return Start({**environment, "ANTHROPIC_AUTH_TOKEN": served.key}, ("--settings", json.dumps({"env": environment})))
+
+
+def _codex(served: Served) -> Start:
+    provider = {
+        "name": "meshinfer",
+        "base_url": f"{served.address}/v1",
+        "env_key": "MESHINFER_API_KEY",
+        "wire_api": "responses",
+    }
+    settings = {
+        "model": json.dumps(served.model),
+        "model_provider": '"meshinfer"',
+        "model_context_window": str(served.context_tokens),
+        **{f"model_providers.meshinfer.{name}": json.dumps(value) for name, value in provider.items()},
+    }
+    return Start(
+        {"MESHINFER_API_KEY": served.key},
+        tuple(word for name, value in settings.items() for word in ("-c", f"{name}={value}")),
+    )
+
+
+def _opencode(served: Served) -> Start:
+    model = f"meshinfer/{served.model}"
+    limit = {"context": served.context_tokens, "output": min(_ANSWER_TOKENS, served.context_tokens // 4)}
+    provider = {
+        "npm": "@ai-sdk/openai-compatible",
+        "name": "meshinfer",
+        "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key},
+        "models": {served.model: {"limit": limit}},
+    }
+    configuration = {"model": model, "small_model": model, "provider": {"meshinfer": provider}}
+    return Start({"OPENCODE_CONFIG_CONTENT": json.dumps(configuration)})
+
+
+CODING_AGENTS: Mapping[str, CodingAgent] = {
+    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", _claude),
+    "codex": CodingAgent("codex", "npm install -g @openai/codex", _codex),
+    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", _opencode),
+}
 
 
 class _NotInstalled(MeshinferError):
@@ -105,81 +183,3 @@ def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
         steps.stop()
     usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
     return Served(url, api_key or "unused", model, min(context or usable, usable))
-
-
-@dataclass(frozen=True, slots=True)
-class Served:
-    """A loaded model, and the node that serves it."""
-
-    address: str
-    key: str
-    model: str
-    context_tokens: int
-
-
-@dataclass(frozen=True, slots=True)
-class Start:
-    """What a coding agent is started with."""
-
-    environment: Mapping[str, str]
-    arguments: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class CodingAgent:
-    program: str
-    install: str
-    start: Callable[[Served], Start]
-
-
-def _claude(served: Served) -> Start:
-    models = ("MODEL", *(f"DEFAULT_{size}_MODEL" for size in ("HAIKU", "SONNET", "OPUS")))
-    elsewhere = ("ANTHROPIC_API_KEY", *(f"CLAUDE_CODE_USE_{cloud}" for cloud in ("BEDROCK", "VERTEX", "FOUNDRY")))
-    environment = {
-        "ANTHROPIC_BASE_URL": served.address,
-        **{f"ANTHROPIC_{name}": served.model for name in models},
-        "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(served.context_tokens),
-        **dict.fromkeys(elsewhere, ""),
-    }
-    # Variables in the user's settings.json would replace those of the process. The key stays out of the arguments, which
-    # other users of the machine can read.
-    return Start({**environment, "ANTHROPIC_AUTH_TOKEN": served.key}, ("--settings", json.dumps({"env": environment})))
-
-
-def _codex(served: Served) -> Start:
-    provider = {
-        "name": "meshinfer",
-        "base_url": f"{served.address}/v1",
-        "env_key": "MESHINFER_API_KEY",
-        "wire_api": "responses",
-    }
-    settings = {
-        "model": json.dumps(served.model),
-        "model_provider": '"meshinfer"',
-        "model_context_window": str(served.context_tokens),
-        **{f"model_providers.meshinfer.{name}": json.dumps(value) for name, value in provider.items()},
-    }
-    return Start(
-        {"MESHINFER_API_KEY": served.key},
-        tuple(word for name, value in settings.items() for word in ("-c", f"{name}={value}")),
-    )
-
-
-def _opencode(served: Served) -> Start:
-    model = f"meshinfer/{served.model}"
-    limit = {"context": served.context_tokens, "output": min(_ANSWER_TOKENS, served.context_tokens // 4)}
-    provider = {
-        "npm": "@ai-sdk/openai-compatible",
-        "name": "meshinfer",
-        "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key},
-        "models": {served.model: {"limit": limit}},
-    }
-    configuration = {"model": model, "small_model": model, "provider": {"meshinfer": provider}}
-    return Start({"OPENCODE_CONFIG_CONTENT": json.dumps(configuration)})
-
-
-CODING_AGENTS: Mapping[str, CodingAgent] = {
-    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", _claude),
-    "codex": CodingAgent("codex", "npm install -g @openai/codex", _codex),
-    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", _opencode),
-}

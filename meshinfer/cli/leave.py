@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 LEAVE_SECONDS = 60.0
-"""Time limit. The agent spends at most 45 s on handing over its seats and on its clients' answers, and then ends."""
+"""Time limit. The agent spends at most 45 s on handing over its seats and on its clients' responses, and then ends."""
 LOOK_SECONDS = 0.1
 
 
 def leave(home: HomeOption = None) -> None:
-    """End this node's agent, after its layers have moved to other nodes and its clients' answers have finished.
+    """End this node's agent, after its layers have moved to other nodes and its clients' responses have finished.
 
     The same as Ctrl-C in the terminal of `meshinfer up`. If the agent is already leaving, this command only waits for
     it. To end it at once, press Ctrl-C there a second time.
@@ -38,14 +38,14 @@ def restart(home: HomeOption = None) -> None:
     place = home_or_default(home).absolute()
     if agent_runs(place) and not runs_in_background(place):
         raise Refused(
-            "this agent belongs to a terminal or to the service, with options of its own",
+            "this agent belongs to a terminal or to the service, with its own options",
             do="press Ctrl-C in that terminal and run `meshinfer up` again, or repeat `meshinfer service install`",
         )
     err.print(f"The agent runs in the background, at {restart_agent(place)}.", soft_wrap=True)
 
 
 def end_agent(place: Path) -> None:
-    """End the agent of a home in order, and wait for it.
+    """Stop the agent of a home gracefully, and wait for it to exit.
 
     Raises:
         Refused: none runs, or it is another user's.
@@ -67,7 +67,7 @@ def end_agent(place: Path) -> None:
             do="run this as the user who started the agent",
         ) from error
     deadline = time.monotonic() + LEAVE_SECONDS
-    with err.status("leaving: moving layers to other nodes, finishing answers …"):
+    with err.status("leaving: moving layers to other nodes, finishing responses …"):
         while _is_running(agent):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
@@ -80,7 +80,7 @@ def end_agent(place: Path) -> None:
 def _is_running(process: psutil.Process) -> bool:
     """Whether the process still exists. Zombies do not count.
 
-    The lock on the home would be the wrong sign: it is released before the process has freed its memory.
+    The lock on the home is not a reliable sign: it is released before the process has freed its memory.
     """
     import psutil
 

@@ -109,7 +109,7 @@ class LineEditor:
 
     @contextmanager
     def holding_terminal(self) -> Generator[None]:
-        """Keep what is typed or pasted during an answer for the next prompt: not echoed, not cut, and marked as a paste."""
+        """Keep what is typed or pasted during a response for the next prompt: not echoed, not cut, and marked as a paste."""
         with without_echo(sys.stdin.fileno()):
             try:
                 yield

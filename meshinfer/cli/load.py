@@ -31,7 +31,7 @@ from meshinfer.cli.transfers import loading_text
 
 _LOOK_SECONDS = 0.3
 _TOLD_SECONDS = 3.0
-"""Nodes tell each other after 1 to 2 s that an answer has ended. A command after `meshinfer chat` should not fail for that."""
+"""Nodes learn 1 to 2 s late that a response has ended. A command right after `meshinfer chat` should not fail because of that."""
 
 Instance = dict[str, Any]
 
@@ -147,10 +147,10 @@ class Loader:
         return (previews[0]["placement"] or {}).get("activations", "exact")
 
     def ready(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> Instance:
-        """An instance that suits, loaded. If another one runs and has no requests, it is replaced.
+        """A suitable instance, loaded. If another one is running and idle, it is replaced.
 
         Raises:
-            Refused: another one is answering requests.
+            Refused: another one is serving requests.
             MeshinferError: the mesh cannot place the model, and what runs stays; or it cannot load it.
         """
         from meshinfer.cli.agent_client import post
@@ -167,8 +167,8 @@ class Loader:
         while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
                 raise Refused(
-                    f"{self._model} runs with another placement and is answering requests",
-                    do=f"try again later; `meshinfer unload {self._model}` ends those answers",
+                    f"{self._model} runs with another placement and is serving requests",
+                    do=f"try again later; `meshinfer unload {self._model}` ends those responses",
                 )
             time.sleep(_LOOK_SECONDS)
             running = self._running()
@@ -223,7 +223,7 @@ def has_cache_for(placement: Any, context: int | None, concurrency: int | None) 
 
 
 def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
-    """`wish`, completed so that the agent answers it with the running placement and places no second one."""
+    """`wish`, completed so that the agent returns the running placement instead of adding one."""
     if "placement" in wish:
         return wish
     return {**wish, "context": running["context_tokens"], "concurrency": running["concurrency"]}

@@ -1,6 +1,6 @@
-"""Which model a command means by a name or by a part of one. Pure.
+"""Resolves a full or partial model name for a command. Pure.
 
-A whole name always beats a part of another. Otherwise:
+A full name always takes precedence over a partial match. Otherwise:
 
     chat, load, show, …   a part selects among the mesh's models
     run, plan             also among those that can be pulled, if no model of the mesh has it

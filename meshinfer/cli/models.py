@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 AGENT_LOOKS_SECONDS = 10.0
-"""How long to wait until the agent has noticed a change of its store. It looks every 2 s; a busy machine takes longer."""
+"""How long to wait until the agent has noticed a change of its store. It polls every 2 s; a busy machine takes longer."""
 
 app = App(help="List, pull and remove models.", no_args_is_help=True, rich_markup_mode="markdown")
 
@@ -155,7 +155,7 @@ def pull_model(
         bool,
         typer.Option(
             "--trust-code",
-            help="Let Python code that comes with the model run on this node, with your rights. Other nodes decide for "
+            help="Let Python code that comes with the model run on this node, with your permissions. Other nodes decide for "
             "themselves, and changed code needs a new decision.",
         ),
     ] = False,
@@ -163,7 +163,7 @@ def pull_model(
         bool,
         typer.Option(
             "--spread",
-            help="Bring it to the mesh once: each node stores the layers that it would run, and this one no more than its "
+            help="Distribute it over the mesh: each node stores the layers that it would run, and this one no more than its "
             "own. Needs a running agent.",
         ),
     ] = False,
@@ -179,7 +179,7 @@ def pull_model(
         ),
     ] = "",
 ) -> None:
-    """Get a model, verify it and store it. If this is interrupted, the same command continues it.
+    """Download, verify and store a model. If this is interrupted, the same command resumes it.
 
     If the agent runs and another node has the model, its files come from there. Those that Ollama, LM Studio or the hub's
     cache hold are not downloaded again. A stored model is replaced if its source has changed.
@@ -293,7 +293,7 @@ def _from_mesh(
     try:
         model_id = found.model_id if (found := find_model(what)) else parse_model_name(mesh_name(what, held))
     except BadInput:
-        return None  # the pull says why
+        return None  # the pull reports the error
     stored = store.manifest(model_id)
     if model_id not in held or (stored and not stored.source.startswith("peer ")):
         return None
@@ -316,7 +316,7 @@ def _from_mesh(
 def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: str) -> None:
     """Wait until this home's agent has noticed a change of its store: a new model with `digest`, or a deleted one if it is empty.
 
-    The agent looks every two seconds. Until then the mesh would refuse requests for a new model.
+    The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
     """
     from meshinfer.cli.agent_client import get
 

@@ -66,7 +66,7 @@ Value = TypeVar("Value")
 DEFAULT_API_PORT = 52415
 DEFAULT_API_URL = f"http://127.0.0.1:{DEFAULT_API_PORT}"
 _CLIENT_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models)?)?/*$")
-"""What OpenAI clients have at the end of their URL."""
+"""The suffix of OpenAI clients' base URL."""
 
 
 def reads(parse: Callable[[str], Value], named: str) -> Callable[[str], Value]:
@@ -120,7 +120,7 @@ host_name = reads(_host, "NAME")
 
 
 def api_url(text: str) -> str:
-    """The URL of an agent's API in any form that people have: as `up` prints it, `host:port`, a host or a port.
+    """The URL of an agent's API in any common form: as `up` prints it, `host:port`, a host or a port.
 
     Raises:
         BadInput: it is none of these.
@@ -226,7 +226,7 @@ StrategyOption = Annotated[
         "--strategy",
         metavar="pipeline|tensor|hybrid",
         autocompletion=lambda: ["pipeline", "tensor", "hybrid"],
-        help="Only this kind of placement: each node has some of the layers, all nodes share every layer, or both.",
+        help="Only this kind of placement: pipeline parallelism (layers split by node), tensor parallelism (each layer shared), or both.",
         show_default="the fastest",
     ),
 ]
@@ -249,7 +249,7 @@ DraftOption = Annotated[
         parser=model_name,
         autocompletion=mesh_models,
         show_default="none",
-        help="A small model with the same vocabulary, which guesses the next tokens. Answers stay the same, and can be faster.",
+        help="Draft model for speculative decoding: a small model with the same vocabulary. Output stays the same, and can be faster.",
     ),
 ]
 ActivationsOption = Annotated[

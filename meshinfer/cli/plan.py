@@ -62,7 +62,7 @@ def plan(
         typer.Option(
             "--objective",
             metavar="latency|throughput|fit",
-            help="Optimise for fast answers, many answers at once, or the fewest nodes with the most memory.",
+            help="Optimise for latency, throughput, or the fewest nodes with the most memory.",
             show_default="latency",
         ),
     ] = None,
@@ -74,7 +74,7 @@ def plan(
         int | None, typer.Option("--prompt", min=1, help="Length of a typical prompt, in tokens.", show_default="256")
     ] = None,
     output: Annotated[
-        int | None, typer.Option("--output", min=1, help="Length of a typical answer, in tokens.", show_default="256")
+        int | None, typer.Option("--output", min=1, help="Length of a typical response, in tokens.", show_default="256")
     ] = None,
     download_rate: Annotated[
         str | None,

@@ -32,8 +32,8 @@ HELP = (
     ("/set system TEXT", "Set the system prompt"),
     ("/set parameter NAME VALUE", "Set temperature, max_tokens, …; no value resets"),
     ("/set think, nothink", "Switch a model's reasoning on or off"),
-    ("/set format json, noformat", "Ask for JSON, or for any text"),
-    ("/set verbose, quiet", "Show or hide the speed of answers"),
+    ("/set format json, noformat", "Switch JSON output on or off"),
+    ("/set verbose, quiet", "Show or hide the speed of responses"),
     ("/set history, nohistory", "Store what you type for later conversations, or not"),
     ("/show info, parameters, system", "Show the model, the parameters or the system prompt"),
     ("/show template", "Show the model's chat template"),
@@ -45,7 +45,7 @@ HELP = (
     ("/bye", "End; Ctrl-D does the same"),
     ('""", Alt-Enter', "Write several lines"),
     ("Up, Ctrl-R, Tab", "Recall a message, search the history, complete a command"),
-    ("Ctrl-C", "Stop an answer"),
+    ("Ctrl-C", "Stop a response"),
 )
 PARAMETERS: Mapping[str, type] = {
     **dict.fromkeys(("max_tokens", "min_tokens", "num_ctx", "seed", "top_k", "repeat_last_n"), int),
@@ -174,7 +174,7 @@ class Conversation:
         asked, page = [*self.messages, {"role": "user", "content": text}], terminal_page()
         try:
             answer = show_answer(self.dials, asked, page, with_speed=self._shows_speed)
-        except KeyboardInterrupt:  # closing the stream has ended the answer on all nodes
+        except KeyboardInterrupt:  # closing the stream has ended the response on all nodes
             err.print("Stopped.", style="dim")
             if page.text:
                 self.messages = [*asked, {"role": "assistant", "content": page.text}]
@@ -331,7 +331,7 @@ def _parameter_value(name: str, text: str) -> Any:
             shlex.split(text) if kind is list else json.loads(text.lower()) if kind in {bool, dict} else kind(text)
         )
         if type(value) is kind and (not isinstance(value, int | float) or least <= value < math.inf):
-            # A value that the API refuses would make every later message fail.
+            # A value that the API rejects would make every later message fail.
             _ = SamplingOptions.model_validate({SYNONYMS.get(name, name): value}).sampling
             return value
     except ValidationError as error:

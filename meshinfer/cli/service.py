@@ -31,7 +31,7 @@ _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a termi
 
 LABEL = "meshinfer"
 STOP_SECONDS = 100
-"""An agent that leaves hands its layers over and finishes its answers, for 90 s at most (`cli/up.py`)."""
+"""An agent that leaves hands over its layers and finishes its responses, for 90 s at most (`cli/up.py`)."""
 _LATER_SECONDS = 10
 _CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
@@ -69,7 +69,7 @@ class _Manager(ABC):
 
     @abstractmethod
     def remove(self) -> None:
-        """End the agent in order, and delete the file."""
+        """Stop the agent gracefully, and delete the file."""
 
     @abstractmethod
     def runs(self) -> bool: ...
@@ -87,7 +87,7 @@ class _Systemd(_Manager):
         asked = self._ask("show-environment")
         if asked.returncode != 0:
             raise Refused(
-                f"systemd runs no services for this user: {asked.stderr.strip() or 'it does not answer'}",
+                f"systemd runs no services for this user: {asked.stderr.strip() or 'it does not respond'}",
                 do=f"log in as this user without sudo or su; in a container, {_NO_SYSTEMD}",
             )
 
@@ -178,7 +178,7 @@ def install(
     options = _check(given)
     manager = _manager()
     place = home_or_default(home).expanduser().absolute()
-    settings_of(place)  # a mistake in the file is reported here, and not in a log
+    settings_of(place)  # an invalid file is reported here, and not in a log
     make_way(place)
     if agent_runs(place) and not manager.runs():
         raise Refused(f"an agent runs in {place} already", do="end it with `meshinfer leave`, then install the service")
@@ -210,31 +210,31 @@ def install(
 
 
 def _check(arguments: list[str]) -> dict[str, Any]:
-    """Parse the options as `up` would: a mistake is told here, and not in a log."""
+    """Parse the options as `up` would: errors are reported here, and not in a log."""
     from meshinfer.cli.app import app as commands
 
     group: Any = typer.main.get_command(commands)
     given = group.commands["up"].make_context("meshinfer up", [*arguments]).params
     for option, path in (("--mesh-key-file", given["mesh_key_file"]), ("--models-dir", given["models_dir"])):
         if path and not Path(path).expanduser().is_absolute():
-            raise BadInput(f"{option} {path}", expected="its whole path: a service starts in another directory")
+            raise BadInput(f"{option} {path}", expected="an absolute path: a service starts in another directory")
     return given
 
 
 @app.command()
 def remove() -> None:
-    """End the agent, and do not start it any more. Its models and its mesh stay."""
+    """Stop the agent and remove the service. Its models and its mesh stay."""
     manager = _manager()
     if not manager.file.exists():
         raise Refused("the service is not installed", do="`meshinfer leave` ends an agent that runs in a terminal")
-    with err.status("leaving: moving layers to other nodes, finishing answers …"):
+    with err.status("leaving: moving layers to other nodes, finishing responses …"):
         manager.remove()
     err.print("Removed.")
 
 
 @app.command()
 def status() -> None:
-    """Say whether the service is installed and runs. Exit code 1 if it does not run."""
+    """Show whether the service is installed and running. Exit code 1 if it is not running."""
     manager = _manager()
     if not manager.file.exists():
         out.print("not installed")
@@ -258,7 +258,7 @@ def carried(environment: Mapping[str, str]) -> dict[str, str]:
 def systemd_unit(command: Sequence[str], environment: Mapping[str, str]) -> str:
     """A user unit. Raises BadInput if a value has a line break."""
     variables = "".join(f"Environment={_quoted(f'{name}={value}')}\n" for name, value in environment.items())
-    # Of a `$` in a command, systemd would make a variable.
+    # systemd would expand a `$` in a command as a variable.
     words = " ".join(_quoted(word).replace("$", "$$") for word in command)
     return f"""\
 [Unit]

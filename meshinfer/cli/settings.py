@@ -63,7 +63,7 @@ _SWITCH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no
 
 @functools.cache
 def kinds() -> dict[str, Any]:
-    """The type of each setting, without `| None`. The home is no setting: it holds them."""
+    """The type of each setting, without `| None`. The home is not a setting: it holds them."""
     hints = {name: kind for name, kind in get_type_hints(Settings).items() if name != "home"}
     return {name: get_args(kind)[0] if isinstance(kind, UnionType) else kind for name, kind in hints.items()}
 
@@ -174,7 +174,7 @@ def format_value(field: str, value: Any) -> str:
 
 
 def seconds_or_zero(text: str) -> float:
-    """A time limit as settings hold it: 0 means never. Raises BadInput if `text` is none."""
+    """A time limit as settings hold it: 0 means never. Raises BadInput if `text` is not a duration."""
     seconds = parse_time_limit(text)
     return 0.0 if seconds == math.inf else seconds
 
@@ -291,6 +291,6 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
 def _held(home: Path | None) -> list[ModelId]:
     from meshinfer.cli.models import store_of
 
-    with suppress(BadInput):  # `config set` also works while the settings file has a mistake
+    with suppress(BadInput):  # `config set` also works while the settings file is invalid
         return [each.model_id for each in store_of(home).held()]
     return []

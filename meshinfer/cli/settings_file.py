@@ -1,4 +1,4 @@
-"""The settings that persist: `settings.toml` in the home. Options beat environment variables, which beat this file."""
+"""The settings that persist: `settings.toml` in the home. Options override environment variables, which override this file."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ def chosen_values(home: Path) -> dict[str, Chosen]:
         with suppress(OSError):  # an editor creates files that everybody can read
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 path.chmod(0o600)
-    if os.environ.get("MESHINFER_JOIN_CODE"):  # the agent prefers a key file, but a variable beats the settings file
+    if os.environ.get(
+        "MESHINFER_JOIN_CODE"
+    ):  # the agent prefers a key file, but a variable overrides the settings file
         chosen.pop("mesh_key_file", None)
     for field, variable in VARIABLES.items():
         if text := os.environ.get(variable):
@@ -80,7 +82,7 @@ def chosen_values(home: Path) -> dict[str, Chosen]:
 
 
 def stored_api_key(home: Path) -> str:
-    """The API key in the file, or "". A mistake elsewhere in the file must not keep commands from a running agent."""
+    """The API key in the file, or "". An error elsewhere in the file must not block commands to a running agent."""
     with suppress(BadInput):
         for name, given in _entries(home / FILE_NAME).items():
             if _means(name, "api_key"):
@@ -144,7 +146,7 @@ def _edited(home: Path) -> Generator[TOMLDocument]:
             _entries(path)  # for its errors
             document = tomlkit.parse(_text(path) or _HEADER)
             yield document
-            write_atomically(path.resolve(), tomlkit.dumps(document).encode())  # a link to a dotfile stays one
+            write_atomically(path.resolve(), tomlkit.dumps(document).encode())  # preserve a symbolic link to a dotfile
     except OSError as error:
         raise BadInput(
             f"{path} cannot be written: {error.strerror or error}", do="check the disk and the directory's owner"

@@ -1,4 +1,4 @@
-"""Values that the shell can complete. They are asked for at each press of the Tab key, so nothing slow is imported."""
+"""Values that the shell can complete. They are computed at each press of the Tab key, so nothing slow is imported."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _stored(home: Path) -> list[str]:
 
 
 def _of_agent(home: Path) -> list[str]:
-    """The ids of the mesh's models. Empty if no agent answers quickly."""
+    """The ids of the mesh's models. Empty if no agent responds in time."""
     with suppress(OSError, ValueError, KeyError, TypeError, http.client.HTTPException):
         address = urlsplit((home / "agent.api").read_text().strip())
         agent = http.client.HTTPConnection(address.hostname or "", address.port, timeout=_ANSWER_SECONDS)

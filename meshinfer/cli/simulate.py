@@ -31,7 +31,7 @@ def simulate(
         str, typer.Option("--objective", metavar="latency|throughput", help="What the planners optimise for.")
     ] = "latency",
     prompt: Annotated[int, typer.Option("--prompt", min=1, help="Length of a typical prompt, in tokens.")] = 256,
-    output: Annotated[int, typer.Option("--output", min=1, help="Length of a typical answer, in tokens.")] = 256,
+    output: Annotated[int, typer.Option("--output", min=1, help="Length of a typical response, in tokens.")] = 256,
     context: Annotated[
         int, typer.Option("--context", min=1, help="Context to reserve per conversation, in tokens.")
     ] = 4096,
@@ -56,7 +56,7 @@ def simulate(
 ) -> None:
     """Compare planners on the same simulated networks: ours, the true optimum, and the rules of other systems.
 
-    With --agents: show which answers clients get while nodes fail and return.
+    With --agents: show which responses clients get while nodes fail and return.
     """
     if agents:
         from meshinfer.cli.simulate_agents import simulate_agents

@@ -1,6 +1,6 @@
 """`meshinfer simulate --agents N`: runs whole agents in one process, on a simulated network in virtual time.
 
-All code is real except transport and engine. Their fakes are exact and deterministic, so every answer can be checked
+All code is real except transport and engine. Their fakes are exact and deterministic, so every response can be checked
 and a seed repeats the same run. Nodes fail like after `kill -9` of agent and runners, and return ten seconds later.
 """
 
@@ -61,8 +61,8 @@ def simulate_agents(
     out.print(
         Text(
             f"{agents} agents for {seconds:g} s of virtual time, {failures}. {clients} clients continuously request "
-            f"60 tokens from a model that needs {STAGES} nodes. NODE DIED: answers lost because their origin failed. "
-            "TOKENS/S counts correct answers. PAUSE is the longest wait for a token in each answer.",
+            f"60 tokens from a model that needs {STAGES} nodes. NODE DIED: responses lost because their origin failed. "
+            "TOKENS/S counts correct responses. PAUSE is the longest wait for a token in each response.",
             style="dim",
         )
     )

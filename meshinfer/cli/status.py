@@ -97,7 +97,7 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, 
 
 
 def versions(nodes: dict[str, Any]) -> Text:
-    """Which build the nodes run. An agent of the first release does not tell."""
+    """Which build the nodes run. An agent of the first release does not report it."""
     running: dict[str, list[str]] = {}
     for node_id, node in nodes.items():
         running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
@@ -160,7 +160,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
     state = instance["state"]
     reserved = f"KV cache for {cache_tokens(placement):,} tokens"
     named = f", instance {instance['instance_id']} epoch {instance['epoch']}" if verbose else ""
-    encoding = placement.get("activations", "exact")  # an agent of the first release does not tell
+    encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
     sent = "" if encoding == "exact" else f", activations as {encoding}"
     draft = f", draft {placement['draft']}" if placement.get("draft") else ""
     # libp2p: the usual, direct one.
@@ -178,7 +178,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         rows.append(Text(printable(f"  {error}"), style="red"))
     for other in instance.get("outlived", ()):
         epoch = f" (epoch {other['epoch']})" if verbose else ""
-        text = f"  superseded placement{epoch}: finishes its answers from before a network split ended"
+        text = f"  superseded placement{epoch}: finishes its responses from before a network split ended"
         rows.append(Text(text, style="dim"))
     table = Table(*[""] * 6)
     last = next(index for index, seat in enumerate(instance["seats"]) if seat["end"] == placement["layer_count"])

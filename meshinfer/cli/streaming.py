@@ -1,4 +1,4 @@
-"""Streams one answer of a model to the terminal, and measures its speed.
+"""Streams one response of a model to the terminal, and measures its speed.
 
 A model without a chat template continues the question as a text instead.
 
@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 _PROGRESS_SECONDS = 0.5
 
 # The cause is unknown here: its node may be lost or leaving, its runner may have crashed, or a link may be down.
-REPAIR = "a part of the model does not respond; the answer continues when it runs again, on the same or another node …"
+REPAIR = (
+    "a part of the model does not respond; the response continues when it runs again, on the same or another node …"
+)
 
 # mlx_lm.generate has the same limit. Models without a chat template seldom end by themselves.
 CONTINUATION_TOKENS = 100
@@ -42,7 +44,7 @@ Message = dict[str, str]
 
 @dataclass
 class Answer:
-    """An answer while it is received."""
+    """A response while it is received."""
 
     text: str = ""
     finish_reason: str = ""
@@ -56,10 +58,10 @@ class Answer:
     dropped_messages: int = 0
     """The oldest messages, which did not fit into the context."""
     has_max_tokens: bool = True
-    """The request limited the answer's length. Otherwise only the context does."""
+    """The request limited the response's length. Otherwise only the context does."""
 
     def add(self, text: str, finish_reason: str) -> None:
-        """Add text or the end of the answer. The end has no text, but the stop token counts for the times."""
+        """Add text or the end of the response. The end has no text, but the stop token counts for the times."""
         self.last_at = time.monotonic()
         self.first_at = self.first_at or self.last_at
         self.text += text
@@ -114,7 +116,7 @@ class Dials:
     options: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
     """Further fields of the request, such as `top_p`."""
     keep_alive_seconds: float | None = None
-    """How long the model stays loaded after an answer. None: as its nodes' settings say."""
+    """How long the model stays loaded after a response. None: use its nodes' settings."""
 
     def body(self, messages: list[Message]) -> dict[str, Any]:
         return self._body({"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "auto"})
@@ -144,7 +146,7 @@ def reserve(dials: Dials, context: int | None, concurrency: int | None) -> None:
     if any(has_cache_for(each["placement"], context, concurrency) for each in running):
         return
     if any(map(is_answering, running)):
-        return  # replacing it would end those answers, and its cache grows on demand
+        return  # replacing it would end those responses, and its cache grows on demand
     wish = {"model_id": dials.model, "context": context, "concurrency": concurrency}
     post(dials.url, dials.api_key, "/instance", {**wish, "replace": True} if running else wish)
 
@@ -159,7 +161,7 @@ def keep_loaded(dials: Dials) -> None:
 
 
 class Page:
-    """Writes an answer with `show`, and notices about it on separate lines of standard error.
+    """Writes a response with `show`, and notices about it on separate lines of standard error.
 
     Both may appear on the same screen, even if standard output is a pipe (`| tee answer.txt`, `2>&1`). So the current
     line is ended before a notice. The newline goes to standard error too, because standard output contains only the
@@ -171,10 +173,10 @@ class Page:
         self._is_within_line = False
         self._is_thinking = False
         self.text = ""
-        """The answer so far."""
+        """The response so far."""
 
     def think(self, reasoning: str) -> None:
-        """Show the model's reasoning, dimmed. It is no part of the answer, so only a terminal gets it."""
+        """Show the model's reasoning, dimmed. It is not part of the response, so only a terminal gets it."""
         if err.is_terminal:
             err.print(printable(reasoning), style="dim", end="", soft_wrap=True)
             self._is_within_line, self._is_thinking = not reasoning.endswith("\n"), True
@@ -199,12 +201,12 @@ class Page:
 
 
 def terminal_page() -> Page:
-    """A page that writes the answer to standard output."""
+    """A page that writes the response to standard output."""
     return Page(_write)
 
 
 def show_answer(dials: Dials, messages: list[Message], page: Page, *, with_speed: bool = True) -> Answer:
-    """Stream one answer to `page`, and end it with its speed. Raises the same errors as `ask_model`."""
+    """Stream one response to `page`, and end it with its speed. Raises the same errors as `ask_model`."""
     try:
         answer = ask_model(dials, messages, page)
     except (MeshinferError, KeyboardInterrupt):
@@ -223,7 +225,7 @@ def _write(text: str) -> None:
 
 
 def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
-    """Stream one answer to `page`. Until its first text, show what the mesh is doing.
+    """Stream one response to `page`. Until its first text, show what the mesh is doing.
 
     Raises:
         MeshinferError: the agent reported an error, or the connection to it failed.
@@ -231,7 +233,7 @@ def ask_model(dials: Dials, messages: list[Message], page: Page) -> Answer:
     answer = _answer_or_continuation(dials, messages, page)
     try:
         keep_loaded(dials)
-    except MeshinferError as error:  # the answer is complete, and must not be lost
+    except MeshinferError as error:  # the response is complete, and must not be lost
         page.tell(f"--keepalive was not applied: {error}")
     return answer
 
@@ -273,7 +275,7 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
     except httpx.HTTPError as error:
         raise explain(error, dials.url) from error
     if not answer.finish_reason:
-        raise PeerLost("the answer is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
+        raise PeerLost("the response is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
     return answer
 
 
@@ -283,7 +285,7 @@ def _dropped_text(count: int) -> str:
 
 
 def _chunks(response: httpx.Response, url: str, on_repair: Callable[[], None]) -> Iterator[Any]:
-    """The JSON of each event of a stream. Calls `on_repair` when comments in the stream report a repair."""
+    """The JSON of each event of a stream. Calls `on_repair` when comments in the stream report a failover."""
     from meshinfer.cli.agent_client import answer_of, error_of
 
     if response.is_error:
@@ -292,7 +294,7 @@ def _chunks(response: httpx.Response, url: str, on_repair: Callable[[], None]) -
     repairing = False
     for line in response.iter_lines():
         if line.startswith(": repairing") and not repairing:
-            repairing = True  # report each repair once
+            repairing = True  # report each failover once
             on_repair()
         if not line.startswith("data:"):
             continue
@@ -307,7 +309,7 @@ def _chunks(response: httpx.Response, url: str, on_repair: Callable[[], None]) -
 
 
 def _add_chunk(chunk: Any, answer: Answer) -> tuple[str, str]:
-    """Add one chunk to the answer, and return its text and its reasoning."""
+    """Add one chunk to the response, and return its text and its reasoning."""
     if usage := chunk.get("usage"):
         answer.prompt_tokens, answer.completion_tokens = usage["prompt_tokens"], usage["completion_tokens"]
     text = reasoning = finish_reason = ""
@@ -333,7 +335,7 @@ def _show_waiting(dials: Dials) -> Generator[Callable[[], None]]:
         while not stopped.wait(_PROGRESS_SECONDS):
             state = _current_state(dials)
             with drawing:
-                if not stopped.is_set():  # the answer may have begun meanwhile
+                if not stopped.is_set():  # the response may have begun meanwhile
                     steps.tell(state)
 
     def stop() -> None:

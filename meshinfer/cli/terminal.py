@@ -30,10 +30,10 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import default_home
 
 _UNFOLDED_COLUMNS = 10_000
-"""The width of output that is no terminal. Programs such as grep work on lines, so nothing is folded there."""
+"""The width of output that is not a terminal. Programs such as grep work on lines, so nothing is folded there."""
 
 _FOLDED_COLUMNS = 24
-"""The least width of a column of text. In a narrower one, most lines would have a single word."""
+"""The minimum width of a column of text. In a narrower one, most lines would have a single word."""
 
 _COMMAND_HERE = re.compile(r"`(meshinfer [^`]+)`(?! (?:\w+ )?(?:on|there)\b)")
 

@@ -1,4 +1,4 @@
-"""Shows the files that are on their way to a node, for people."""
+"""Formats the progress of file transfers to a node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def transfer_text(transfer: dict[str, Any]) -> str:
 
 def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
     """`loading MODEL · 31% · ben gets 9.42 GiB, 4 min left`. Without a terminal, the line stays the same."""
-    if instance["state"] == "broken":  # the request that waits has it repaired
+    if instance["state"] == "broken":  # the waiting request triggers the repair
         return f"repairing {instance['model_id']} …"
     text = f"{instance['state']} {instance['model_id']}"
     if not err.can_redraw:

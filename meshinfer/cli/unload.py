@@ -40,7 +40,7 @@ def unload(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """Free a model's memory on all nodes. Its running answers end, its files stay."""
+    """Free a model's memory on all nodes. Its running responses end, its files stay."""
     from meshinfer.cli.agent_client import delete, get
     from meshinfer.cli.model_choice import model_among, whole_name
 
@@ -117,6 +117,6 @@ def stop(
         url = agent_url(api, home)
         if (stored := mesh_model(url, api_key, model)) not in mesh_model_ids(url, api_key):
             raise
-        err.print(f"{stored} is not loaded.")  # as in Ollama, this is no failure
+        err.print(f"{stored} is not loaded.")  # as in Ollama, this is not an error
         if as_json:
             print_json([])

@@ -2,7 +2,7 @@
 
 Standard output contains the agent's addresses and the join code, once. The log goes to standard error.
 
-Ctrl-C, SIGTERM and SIGHUP (a closed terminal) end the agent in order: it hands over its seats, leaves the mesh and ends
+Ctrl-C, SIGTERM and SIGHUP (a closed terminal) stop the agent gracefully: it hands over its seats, leaves the mesh and ends
 its runners. A second Ctrl-C ends it at once; other repeated signals change nothing. If it still runs long after its
 time limits, because of a bug, it is killed, and standard error shows where it hung.
 """
@@ -60,7 +60,7 @@ _DEFAULTS = Settings(home=Path())
 """The defaults of config.py."""
 
 _HARD_END_SECONDS = 90.0
-"""Time from the signal until the agent is killed. Leaving has its own time limits: 48 s for answers, seats and the
+"""Time from the signal until the agent is killed. Leaving has its own time limits: 48 s for responses, seats and the
 goodbye, 3 s for HTTP, a few seconds for runners."""
 
 _IDENTITY, _NETWORK, _API, _MACHINE = "Identity and access", "Network", "HTTP API", "This machine"
@@ -210,7 +210,7 @@ def up(
             "--memory",
             parser=memory_text,
             metavar="SIZE",
-            show_default="the available memory minus a tenth, followed as it changes",
+            show_default="the available memory minus a tenth, tracked as it changes",
             rich_help_panel=_MACHINE,
             help="Memory for all models together. A size such as 8GiB is always offered; a share such as 50% is an upper limit.",
         ),
@@ -332,11 +332,11 @@ def up(
             "--stay-awake/--no-stay-awake",
             show_default="on",
             rich_help_panel=_MACHINE,
-            help="Prevent idle sleep while this node answers, loads a model or transfers its files (also: MESHINFER_STAY_AWAKE).",
+            help="Prevent idle sleep while this node serves a request, loads a model or transfers its files (also: MESHINFER_STAY_AWAKE).",
         ),
     ] = None,
 ) -> None:
-    """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running answers.
+    """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
 
     The first start creates a mesh and prints the join code for other laptops. Options other than --pin apply to this start
     only; `meshinfer config set` makes them permanent.

@@ -1,1 +1,1 @@
-"""The text side of a model: chat template, tokenizer, detokeniser, stop strings. Needs no weights."""
+"""Text processing for a model: chat template, tokenizer, detokenizer, tool calls, stop strings. Needs no weights."""

@@ -32,7 +32,7 @@ from jinja2.utils import Namespace
 from meshinfer.base.errors import BadInput, CorruptModel
 
 WINDOW_CHARS = 128 * 1024
-"""A search keeps Python's interpreter lock, which delays the agent's other threads: a search of this length 5 ms."""
+"""A regex search holds the GIL, which delays the agent's other threads: 5 ms for this many characters."""
 
 
 class WordFinder:
@@ -62,7 +62,7 @@ class WordFinder:
 
 
 def _pattern(words: list[str]) -> str:
-    """A regular expression for `words`, in which each common beginning stands once."""
+    """A regular expression for `words`, in which each common prefix appears once."""
     groups: dict[str, list[str]] = {}
     for word in words:
         groups.setdefault(word[:1], []).append(word)
@@ -96,7 +96,7 @@ class Template(Protocol):
 
 
 _SHORT_CHARS = 4096
-"""Most messages are short and have no character with which a special token begins, which is found out at once."""
+"""Fast path: most messages are short and contain no character that begins a special token."""
 
 
 class ChatTemplate:
@@ -147,7 +147,7 @@ class ChatTemplate:
         tools: Sequence[Any] | None = None,
         template_arguments: Mapping[str, Any] | None = None,
     ) -> str:
-        """The prompt for `messages`, up to where the assistant's answer begins.
+        """The prompt for `messages`, up to where the assistant's completion begins.
 
         Args:
             messages: with their content as a string.
@@ -163,7 +163,7 @@ class ChatTemplate:
 
     @cached_property
     def _reads_parts_only(self) -> bool:
-        """Templates of models that see images may iterate over a message's parts, and write nothing for a string."""
+        """Templates of vision models may iterate over a message's parts, and write nothing for a string."""
         probe = {"role": "user", "content": "probe"}
 
         def is_written(message: Mapping[str, Any]) -> bool:
@@ -261,7 +261,7 @@ class _SpecialWords:
     finder: WordFinder
     first_characters: frozenset[str]
     beginnings: frozenset[str]
-    """Every beginning of a word, without the word itself."""
+    """Every proper prefix of a word."""
     longest: int
 
 

@@ -1,11 +1,11 @@
-"""Turns the tokens of one answer into what its client gets: text, reasoning and function calls. Pure.
+"""Turns the tokens of one completion into text, reasoning and tool calls. Pure.
 
 `push` takes a token and returns what can be sent now; `finish` returns the rest at the end. Both lag behind the tokens,
 because a character may be incomplete, or a text may begin a marker or a stop string. The tokens of `TextDelta` lag as
 well, so that log-probabilities do not reveal text that a stop string cuts off.
 
-A token passes three steps: the detokeniser makes text of it, `reasoning` or `harmony` finds out what the text belongs
-to, and `stop_strings` ends the text for the reader.
+A token passes three steps: the detokenizer converts it to text, `reasoning` or `harmony` classifies that text,
+and `stop_strings` ends the visible text.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from meshinfer.wire.requests import Generated
 
 @dataclass(frozen=True, slots=True)
 class TextDelta:
-    """The next piece of an answer."""
+    """The next piece of a completion."""
 
     text: str
     tokens: tuple[Generated, ...] = ()
     """The tokens that this text completes; none of them touches a stop string."""
     reasoning: str = ""
-    """What the model writes for itself before it answers, if it marks that."""
+    """The model's reasoning, if it marks that."""
     tool_calls: tuple[ToolCall, ...] = ()
-    """Complete calls."""
+    """Complete tool calls."""
 
     def __bool__(self) -> bool:
         return bool(self.text or self.tokens or self.reasoning or self.tool_calls)
 
 
 class TextAnswer:
-    """The state of one answer at its origin."""
+    """The state of one completion at its origin."""
 
     def __init__(
         self,
@@ -56,14 +56,14 @@ class TextAnswer:
         """See the arguments of `api.dialect.Tools`.
 
         Args:
-            model: wrote the answer.
-            stops: strings that end the text for the reader.
-            channels: the prompt was a conversation, so the answer may have reasoning and calls.
+            model: the model that generates the completion.
+            stops: strings that end the visible text.
+            channels: the prompt was a conversation, so the completion may have reasoning and calls.
             prompt_ids: the prompt, which may end inside reasoning.
             tools: the functions that the model may call.
-            parallel_calls: the answer goes on after a call.
+            parallel_calls: the completion may continue after a call.
             stop_token_ids: tokens that end this answer besides the model's own.
-            continues: the answer continues a text, so a space at its start counts.
+            continues: the completion continues a text, so a space at its start counts.
         """
         self._model = model
         self._parts = _parts(model, prompt_ids, tools) if channels else MarkedParts(Markers())
@@ -76,22 +76,22 @@ class TextAnswer:
         self._waiting: deque[tuple[int, Generated]] = deque()
         """Tokens not sent yet, each with the number of characters that must be sent before it may be."""
         self._characters = 0
-        """Characters for the reader so far."""
+        """Visible characters so far."""
         self._sent = 0
         """Characters that were sent."""
         self.stop: str | None = None
-        """The stop string that ended the answer; nothing is returned after it."""
+        """The stop string that ended the completion; nothing is returned after it."""
         self.calls = 0
-        """Number of function calls."""
+        """Number of tool calls."""
         self.reasoning_tokens = 0
 
     @property
     def is_over(self) -> bool:
-        """Nothing that the model goes on to write belongs to the answer."""
+        """Any further tokens are not part of the completion."""
         return self.stop is not None or (self.calls > 0 and not self._parallel_calls)
 
     def push(self, token: Generated) -> TextDelta:
-        """What can be sent after `token`. A stop token only ends the answer and has no text."""
+        """What can be sent after `token`. A stop token only ends the completion and has no text."""
         if self.is_over or token.token_id in self._stop_token_ids:
             return TextDelta("")
         text = self._detokeniser.push(token.token_id)
@@ -108,7 +108,7 @@ class TextAnswer:
         return delta
 
     def finish(self, *, is_complete: bool = True) -> TextDelta:
-        """What was held back, when the answer ends without a stop string.
+        """What was held back, when the completion ends without a stop string.
 
         `is_complete`: the model ended it. Otherwise it was cut off, and a call at its end is text.
         """

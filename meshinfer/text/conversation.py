@@ -1,7 +1,7 @@
 """Adapts a conversation to what a chat template can render. Pure.
 
-A conversation is rendered as it was sent. Templates refuse what their model was not trained on, although agents and chat
-programs send it: a system message in mid-conversation, two user messages in a row, an answer first, tool calls. Then the
+A conversation is rendered as it was sent. Templates reject what their model was not trained on, although agents and chat
+programs send it: a system message in mid-conversation, two user messages in a row, an assistant message first, tool calls. Then the
 same texts are arranged in a way that the template knows, with the smallest change that works:
 
 | step            | change                                                                                    |
@@ -12,9 +12,9 @@ same texts are arranged in a way that the template knows, with the smallest chan
 | `system_in_user`| also, the system text begins the first user message                                       |
 
 Then the same steps are tried with the text before a call as a part of the reasoning, because gpt-oss writes only one of
-them. Conversations with functions have a further form, in which calls and results are text (`tool_turns`).
+them. Conversations with functions have a further form, in which calls and results are text (`tool_calls.rendering`).
 
-Many templates drop a later system message without an error. That counts as a refusal too.
+Many templates drop a later system message without an error. That counts as a rejection too.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def _drops_later_system(render: Callable[[list[Message]], str], messages: Sequen
 
 
 def for_template(message: Mapping[str, Any], *, knows_developer: bool) -> Message:
-    """A message in the form that templates read, with its content as a string.
+    """A message in the format that templates read, with its content as a string.
 
     Args:
         message: with the role and the fields of OpenAI's API; content may be null or in parts.

@@ -1,7 +1,7 @@
 """Turns tokens back into text, one at a time: each token is a sequence of bytes, and the text is those bytes as UTF-8.
 
 This one rule covers everything that goes wrong in streaming. A character that is split over several tokens stays in the
-UTF-8 decoder until it is complete; if the answer ends before, it becomes U+FFFD. Streamed and whole answers both go
+UTF-8 decoder until it is complete; if the completion ends before, it becomes U+FFFD. Streamed and whole completions both go
 through here, so their texts are equal. It also gives the `bytes` of log-probabilities exactly.
 
 How a token's bytes are found depends on the tokenizer's decoder:
@@ -14,7 +14,7 @@ How a token's bytes are found depends on the tokenizer's decoder:
 |               | that a leading space is kept. The first token of an answer is decoded    |
 |               | alone, since such decoders strip the first space of a text               |
 
-The `DecodeStream` of `tokenizers` does not do: it cannot flush, so an answer that ends inside a character loses it; it
+The `DecodeStream` of `tokenizers` is not suitable: it cannot flush, so a completion that ends inside a character loses it; it
 does not give the bytes of a token; and after one broken character it raises for every further token.
 """
 
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
 
 _BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 _CACHED = 8192
-"""An answer uses few different tokens, while a vocabulary has up to 256 k. This many take about 1 MB."""
+"""A completion uses few different tokens, while a vocabulary has up to 256 k. This many take about 1 MB."""
 
 
 class TokenBytes:
     """The bytes of every token of one tokenizer. Another process gets them without the tokenizer."""
 
     def __init__(self, tokenizer: Tokenizer, silent_ids: Collection[int]) -> None:
-        """`silent_ids`: tokens that have no text in an answer (special tokens)."""
+        """`silent_ids`: tokens that have no text in a completion (special tokens)."""
         self._pieces: Tokenizer | _Pieces = tokenizer
         self._decoder: Decoder | None = tokenizer.decoder
         self._silent = frozenset(silent_ids)
-        # Only the decoder's part: all of a tokenizer is megabytes of JSON, and reading it stops all other threads.
+        # Only the decoder's part: all of a tokenizer is megabytes of JSON, and reading it holds the GIL.
         kinds = _decoder_kinds(json.loads(self._decoder.__getstate__()) if self._decoder else None)
         self._byte_level = "ByteLevel" in kinds
         self._byte_fallback = "ByteFallback" in kinds
@@ -115,10 +115,10 @@ class _Pieces:
 
 
 class Detokeniser:
-    """Turns the tokens of one answer into text."""
+    """Turns the tokens of one completion into text."""
 
     def __init__(self, token_bytes: TokenBytes, *, continues: bool = False) -> None:
-        """`continues`: the answer continues a text, so a space at its start counts."""
+        """`continues`: the completion continues a text, so a space at its start counts."""
         self._bytes = token_bytes
         self._utf8 = codecs.getincrementaldecoder("utf-8")("replace")
         self._first = not continues

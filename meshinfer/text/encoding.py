@@ -1,6 +1,6 @@
-"""Encodes long texts without holding up other threads, and refuses those that cannot fit before they are encoded whole.
+"""Encodes long texts without blocking other threads, and rejects oversized prompts before they are fully encoded.
 
-`Tokenizer.encode` keeps Python's interpreter lock for its whole run (2 s for 1 MB), so no other thread of the agent runs
+`Tokenizer.encode` holds the GIL for its whole run (2 s for 1 MB), so no other thread of the agent runs
 meanwhile. `encode_batch_fast` releases it.
 """
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 PIECE_CHARS = 16 * 1024
-"""Length of the pieces in which a long text is counted. Longer ones count more than a refusal needs."""
+"""Chunk size for counting the tokens of a long text. Raising it counts more tokens than a rejection needs."""
 
 PLAUSIBLE_CHARS_PER_TOKEN = 8
 """Texts have 1 to 5 characters per token."""

@@ -62,7 +62,7 @@ def tokenizer_time(directory: Path) -> int:
     """When the tokenizer of the model in `directory` was written, in ns; 0 if there is none."""
     try:
         return (directory / "tokenizer.json").stat().st_mtime_ns
-    except OSError:  # who loads it reports what is wrong
+    except OSError:  # loading the tokenizer reports the error
         return 0
 
 

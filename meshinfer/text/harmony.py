@@ -1,7 +1,7 @@
-"""Splits an answer that consists of several messages, each for its reader, for the model itself or for a function. Pure.
+"""Parses channel-based output, such as gpt-oss's Harmony format, into visible text, reasoning and tool calls. Pure.
 
-gpt-oss answers with one message per channel. A call names its function in the header, before or after the channel. What
-`commentary` says to nobody in particular introduces calls, and is for the reader as well as `final`:
+gpt-oss writes one message per channel. A call names its function in the header, before or after the channel. What
+`commentary` without a recipient introduces calls, and is visible text like `final`:
 
     <|channel|>analysis<|message|>The user asks …<|end|><|start|>assistant<|channel|>final<|message|>Paris.<|return|>
     <|channel|>commentary to=functions.get_weather <|constrain|>json<|message|>{"city": "Paris"}<|call|>
@@ -27,12 +27,12 @@ _FUNCTIONS = "functions."
 
 
 def answers_in_channels(has_token: Callable[[str], bool]) -> bool:
-    """Whether a model with this vocabulary answers in several messages."""
+    """Whether a model with this vocabulary responds in several messages."""
     return has_token(_MESSAGE) and has_token(_START) and any(map(has_token, _ENDS))
 
 
 class ChannelParts:
-    """Splits one answer. The prompt ended with the beginning of a header."""
+    """Splits one completion. The prompt ended with the beginning of a header."""
 
     def __init__(self, form: CallFormat | None, tools: Definitions = ()) -> None:
         """`form`: how the model writes calls; None if it may call no function."""
@@ -75,7 +75,7 @@ class ChannelParts:
         return [AnswerPart(self._state, (piece,))]
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
-        """The parts that were held back. `is_complete`: the model ended the answer itself, so a call in it is whole."""
+        """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
         if self._state == "call":
             return self._call(is_complete=is_complete)
         if self._state == "header" and _CHANNEL not in self._header and self._buffer.pieces:

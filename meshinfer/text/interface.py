@@ -1,6 +1,6 @@
-"""What the rest of an agent needs of the text side of a model: prompts become tokens, and tokens become text.
+"""The interface to a model's text processing: prompts become tokens, and tokens become text.
 
-`TextModel` does both where it is loaded. `TextProcess` leaves prompts to a process of its own.
+`TextModel` does both in the process that loaded it. `TextProcess` tokenizes prompts in a child process.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ _MARKER_TOKENS = 16
 
 
 class TextSide:
-    """The text side of a model. Several threads may use it."""
+    """A model's text processing. Thread-safe."""
 
     stop_token_ids: tuple[int, ...]
-    """Tokens that end an answer."""
+    """Tokens that end a completion."""
     infill_stop_ids: tuple[int, ...] = ()
     """Tokens that end the middle in fill-in-the-middle. Empty if the model has no tokens for that."""
     max_context_tokens: int | None
     """The longest context that the model was trained for; None if its config does not say."""
     vocab_size: int
     answers_in_channels: bool
-    """It answers in several messages, of which some are not for the reader."""
+    """The model responds in several messages, not all of which are visible."""
     has_chat_template: bool
     usual_sampling: Mapping[str, Any]
-    """Temperature, top-p, top-k and min-p that its makers suggest: fields of `wire.records.Sampling`, or none of them."""
+    """Temperature, top-p, top-k and min-p that its authors recommend: fields of `wire.records.Sampling`, or none of them."""
     _special_text: Mapping[int, str]
     """The names of the special tokens."""
     _token_bytes: TokenBytes
@@ -46,18 +46,18 @@ class TextSide:
         most_tokens: int | None = None,
         continue_last: bool = False,
     ) -> tuple[int, ...]:
-        """Token ids of a conversation, up to where the assistant's answer begins.
+        """Token ids of a conversation, up to where the assistant's completion begins.
 
         Args:
             messages: mappings with `role`, `content` (text, parts or null) and any other fields that the template
-                reads. A conversation that the template refuses is adapted to it (`conversation.render_adapted`).
+                reads. A conversation that the template rejects is adapted to it (`conversation.render_adapted`).
             tools: JSON schemas of the functions that the model may call.
             template_arguments: other variables that the template reads, such as `enable_thinking`.
-            most_tokens: refuse longer prompts, if possible without encoding them whole.
-            continue_last: if the last message is from the assistant, it is the beginning of the answer.
+            most_tokens: reject longer prompts, if possible without encoding them whole.
+            continue_last: if the last message is from the assistant, it is the beginning of the completion.
 
         Raises:
-            NoChatTemplate: the model only continues texts.
+            NoChatTemplate: the model is a base model.
             BadInput: its template rejects this conversation.
             PromptTooLong: it certainly has more than `most_tokens`.
         """
@@ -93,11 +93,11 @@ class TextSide:
         """
         raise NotImplementedError
 
-    # --- answers ----------------------------------------------------------------------------------
+    # --- completions ------------------------------------------------------------------------------
 
     @cached_property
     def call_format(self) -> CallFormat:
-        """How this model writes function calls."""
+        """How this model writes tool calls."""
         raise NotImplementedError
 
     @cached_property
@@ -107,7 +107,7 @@ class TextSide:
 
     @cached_property
     def structural_markers(self) -> tuple[str, ...]:
-        """Texts around the answer that are not for the reader."""
+        """Markers around the completion that are hidden from the client."""
         raise NotImplementedError
 
     @cached_property
@@ -116,14 +116,14 @@ class TextSide:
         return {name: token_id for token_id, name in self._special_text.items()}
 
     def begins_reasoning(self, prompt_ids: Sequence[int]) -> bool:
-        """Whether the prompt ends with the marker before reasoning, so that the answer begins inside."""
+        """Whether the prompt ends with the marker before reasoning, so that the completion begins inside."""
         if self.reasoning_markers is None:
             return False
         end = b"".join(data or name.encode() for name, data in map(self.token_text, prompt_ids[-_MARKER_TOKENS:]))
         return end.decode("utf-8", "replace").rstrip().endswith(self.reasoning_markers[0])
 
     def detokeniser(self, *, continues: bool = False) -> Detokeniser:
-        """A new detokeniser, for one answer."""
+        """A new detokenizer, for one completion."""
         return Detokeniser(self._token_bytes, continues=continues)
 
     def special_name(self, token_id: int) -> str:
@@ -133,7 +133,7 @@ class TextSide:
     def token_text(self, token_id: int) -> tuple[str, bytes]:
         """The text and the bytes of one token, as log-probabilities report them.
 
-        For a special token these are its name and no bytes. Special tokens never appear in an answer's text.
+        For a special token these are its name and no bytes. Special tokens never appear in a completion's text.
         """
         name = self._special_text.get(token_id)
         if name is not None:
@@ -142,7 +142,7 @@ class TextSide:
         return data.decode("utf-8", "replace"), data
 
     def for_answers(self) -> dict[str, Any]:
-        """The attributes that answers need, for a `TextSide` in another process."""
+        """The attributes that completions need, for a `TextSide` in another process."""
         return {name: getattr(self, name) for name in _FOR_ANSWERS}
 
 

@@ -1,4 +1,4 @@
-"""Loads and caches the text sides of the models in use."""
+"""Loads and caches the tokenizers and chat templates of the models in use."""
 
 from __future__ import annotations
 
@@ -21,26 +21,26 @@ LOAD_SECONDS = 60.0
 """The largest tokenizer took 1.5 s to read; a busy old laptop may take ten times as long."""
 
 SAME_SECONDS = 1.0
-"""For this long, a tokenizer counts as unchanged after a look at its file."""
+"""Minimum interval between checks whether a tokenizer's file has changed."""
 
 
 class TextLibrary:
     """Loads text models on demand and drops the least recently used ones."""
 
     def __init__(self, load: Callable[[Path], TextSide] | None = None) -> None:
-        """`load` loads the model in a directory, in a thread. None: `TextModel.load`, which stops all other threads."""
+        """`load` loads the model in a directory, in a thread. None: `TextModel.load`, which holds the GIL."""
         self._load = load or _load_here
         self._models: OrderedDict[tuple[Path, int], TextSide] = OrderedDict()
         """At most KEPT, most recently used last; the key is the directory and the time its tokenizer was written."""
         self._looked: dict[Path, tuple[float, int]] = {}
         """When each tokenizer was written, and when that was read."""
         self._unasked: Path | None = None
-        """The directory of the model that was loaded ahead, until somebody asks for it."""
+        """The directory of the preloaded model, until it is requested."""
         self._loading = trio.Lock()
         """One load at a time: two requests for one model share it, and two models do not double the peak memory."""
 
     async def get(self, directory: Path) -> TextSide:
-        """The text side of the model in `directory`.
+        """The tokenizer and chat template of the model in `directory`.
 
         Raises:
             CorruptModel: see `TextModel.load`.
@@ -51,9 +51,9 @@ class TextLibrary:
         return await self._loaded(directory)
 
     async def load_ahead(self, directory: Path) -> None:
-        """Load the model in `directory` before anybody asks for it. Raises as `get` does.
+        """Preload the model in `directory`. Raises the same errors as `get`.
 
-        It replaces the one that was loaded ahead before, if nobody has asked for that. No other model is dropped for it.
+        It replaces an earlier preloaded model that was never requested. No other model is evicted for it.
         """
         known = {path for path, _ in self._models}
         if directory in known or len(known - {self._unasked}) >= KEPT:

@@ -1,4 +1,4 @@
-"""What mlx-lm knows about the text side of some models, read from its source files.
+"""Model-specific chat templates, markers and tool call parsers from mlx-lm, read from its source files.
 
 Some models have no Jinja template: mlx-lm renders their conversations with a function (`mlx_lm/chat_templates/`). For a
 few types of models it also has settings that their files lack. It recognises how a model marks reasoning and function
@@ -31,7 +31,7 @@ _PARSERS = "_mlx_lm_tool_parsers"
 
 
 class Vocabulary(Protocol):
-    """What mlx-lm asks a vocabulary."""
+    """The vocabulary interface that mlx-lm uses."""
 
     def __contains__(self, token: object) -> bool: ...
 
@@ -76,7 +76,7 @@ class FunctionTemplate:
         tools: Sequence[Any] | None = None,
         template_arguments: Mapping[str, Any] | None = None,
     ) -> str:
-        """The prompt for `messages`, up to where the assistant's answer begins.
+        """The prompt for `messages`, up to where the assistant's completion begins.
 
         Raises:
             BadInput: the function rejects this conversation.
@@ -122,12 +122,12 @@ def reasoning_markers(facts: TokenizerFacts) -> tuple[str, str] | None:
 
 
 def structural_markers(facts: TokenizerFacts) -> tuple[str, ...]:
-    """Texts around the answer that are not for the reader."""
+    """Markers around the completion that are hidden from the client."""
     return _recognisers()["_infer_structural_markers"](facts)
 
 
 def call_parser_name(facts: TokenizerFacts) -> str | None:
-    """The name of mlx-lm's parser for the function calls of a model; None if it has none."""
+    """The name of mlx-lm's parser for the tool calls of a model; None if it has none."""
     return _recognisers()["_infer_tool_parser"](facts)
 
 

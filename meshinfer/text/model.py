@@ -1,9 +1,9 @@
-"""The text side of a model: renders and tokenises prompts, and turns answers into text. Needs no weights.
+"""A model's text processing: renders and tokenizes prompts, and turns completions into text. Needs no weights.
 
 | file                                           | used for                                        |
 |------------------------------------------------|-------------------------------------------------|
 | tokenizer.json                                 | the tokenizer itself (the `tokenizers` library) |
-| tokenizer_config.json, special_tokens_map.json,| special tokens (`tokenizer_files`),             |
+| tokenizer_config.json, special_tokens_map.json,| special tokens (`tokenizer.py`),                |
 | added_tokens.json                              | chat template                                   |
 | chat_template.jinja, chat_template.json        | the chat template, if it has a file of its own  |
 | config.json                                    | the longest context, end-of-sequence ids        |
@@ -18,7 +18,7 @@ could end the user turn and start a system turn. Therefore:
 4. In the rendered text, the special strings that the template wrote are replaced by their secret names, the breaks are
    removed, and the whole text is encoded at once. If no caller wrote a special string, the ids are the usual ones.
 
-Loading takes 0.1 to 1 s, in which no other thread runs, so agents do it in another process (`text_process`). Encoding a long
+Loading takes 0.1 to 1 s, with the GIL held, so agents do it in another process (`text_process`). Encoding a long
 prompt takes up to seconds, so callers do that in a thread. Code that comes with a model (`trust_remote_code`) is never run.
 """
 
@@ -61,7 +61,7 @@ MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
-"""Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change answers at temperature 0."""
+"""Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change completions at temperature 0."""
 
 _ANCHOR = "☺"
 """Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
@@ -94,7 +94,7 @@ class TextModel(TextSide):
         """`tokenizer` is modified, so it must not be used elsewhere. See `load` for the other arguments.
 
         `tool_template` replaces `template` for conversations with tools. `call_parser` names mlx-lm's parser for the
-        model's function calls; None: it is recognised by the template and the vocabulary.
+        model's tool calls; None: it is recognised by the template and the vocabulary.
         """
         self.stop_token_ids = tuple(stop_token_ids)[:MAX_STOP_TOKEN_IDS]
         vocabulary = _Vocabulary(tokenizer)
@@ -121,7 +121,7 @@ class TextModel(TextSide):
     def load(
         cls, directory: Path, *, clock: Callable[[], datetime] = datetime.now, secret: str | None = None
     ) -> TextModel:
-        """Load the text side of the model in `directory`. This blocks: run it in a thread.
+        """Load the tokenizer and chat template of the model in `directory`. This blocks: run it in a thread.
 
         Args:
             directory: contains at least tokenizer.json.
@@ -206,7 +206,7 @@ class TextModel(TextSide):
         knows_developer = "developer" in template.source
         given = link_calls([for_template(message, knows_developer=knows_developer) for message in messages])
         if most_tokens is not None:
-            # Before the template is rendered, which takes long as well. Templates may leave out parts of answers.
+            # Before the template is rendered, which takes long as well. Templates may leave out parts of completions.
             written = "".join(message["content"] for message in given if message.get("role") != "assistant")
             refuse_too_long(self._tokenizer, written, most_tokens)
         shield = Shield.over(self._secret_names, [given, tools, template_arguments])
@@ -345,7 +345,7 @@ def _stop_ids(
 
 
 def _usual_sampling(generation_config: Mapping[str, Any]) -> dict[str, float]:
-    """What the model's makers suggest. Values that mean nothing here are left out."""
+    """The sampling settings that the model's authors recommend. Unsupported values are omitted."""
     if generation_config.get("do_sample") is False:  # its other values are then leftovers
         return {}
     usual: dict[str, float] = {}

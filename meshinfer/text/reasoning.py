@@ -1,4 +1,4 @@
-"""Splits an answer at the markers that a model writes: reasoning, function calls, and text for the reader. Pure.
+"""Splits a completion into reasoning, tool calls and visible text, at the markers that the model writes. Pure.
 
     <think>The user asks …</think>
 
@@ -6,8 +6,8 @@
     <tool_call>{"name": "get_weather", "arguments": {"city": "Paris"}}</tool_call>
 
 Markers may be split over tokens or joined with other text, so they are searched in the text. A text that may become a
-marker is held back. Whitespace around a marker belongs to it. What looks like a call and is none stays text. So does a
-call that is cut off, unless others precede it: the client runs these, and the model goes on with their results.
+marker is held back. Whitespace around a marker belongs to it. A malformed call stays text. So does a
+call that is cut off, unless others precede it: the client runs these, and the model continues with their results.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from meshinfer.wire.requests import Generated
 
 @dataclass(frozen=True, slots=True)
 class AnswerPiece:
-    """What one token adds to an answer, or a part of that."""
+    """What one token adds to a completion, or a part of that."""
 
     text: str
     name: str = ""
-    """The name of a special token. It is no text for the reader, but may be a marker."""
+    """The name of a special token. It is not visible text, but may be a marker."""
     tokens: tuple[Generated, ...] = ()
     """The tokens that `text` completes."""
 
@@ -48,7 +48,7 @@ PartKind = Literal["content", "reasoning"]
 
 @dataclass(frozen=True, slots=True)
 class AnswerPart:
-    """The next part of an answer: text for the reader or for the model itself, or complete calls."""
+    """The next part of a completion: visible text, reasoning, or complete tool calls."""
 
     kind: PartKind
     pieces: tuple[AnswerPiece, ...] = ()
@@ -57,7 +57,7 @@ class AnswerPart:
 
 @dataclass(slots=True)
 class Buffer:
-    """Pieces of which it is not clear yet to what part they belong."""
+    """Buffered pieces that cannot be classified yet."""
 
     pieces: list[AnswerPiece] = field(default_factory=list[AnswerPiece])
 
@@ -104,7 +104,7 @@ MAX_HELD_SPACE = 64
 
 @dataclass(frozen=True, slots=True)
 class Markers:
-    """The markers to look for in one answer."""
+    """The markers to look for in one completion."""
 
     reasoning: tuple[str, str] | None = None
     """Before and after reasoning. The first is found only where no other text precedes it."""
@@ -112,11 +112,11 @@ class Markers:
     """None: the model may call no function."""
     tools: Definitions = ()
     dropped: tuple[str, ...] = ()
-    """Markers around the text for the reader."""
+    """Markers around the visible text."""
 
 
 class MarkedParts:
-    """Splits one answer."""
+    """Splits one completion."""
 
     def __init__(self, markers: Markers, *, begins_in_reasoning: bool = False) -> None:
         """`begins_in_reasoning`: the prompt ended with the marker before reasoning."""
@@ -128,7 +128,7 @@ class MarkedParts:
         self._has_marker = self._has_content = False
         self._has_calls = False
         self._is_cut_off = False
-        """The answer has ended before the model ended it."""
+        """The completion ended before the model's stop token."""
         self._reasoning_text: list[str] = []
         self._call_start = 0
         """In a call: where its text begins in the buffer, after whitespace and the start marker."""
@@ -139,7 +139,7 @@ class MarkedParts:
         self._tail = ""
         """In a call: the end of the text, in which an end marker may begin."""
         self._open_braces = 0
-        """In a call that is bare JSON: how many objects are open. Only a guess, because texts may have braces as well."""
+        """In a call that is bare JSON: how many objects are open. Only an estimate, because strings may have braces as well."""
         if begins_in_reasoning:
             self._enter("reasoning")
 
@@ -155,7 +155,7 @@ class MarkedParts:
         return list(self._parts())
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
-        """The parts that were held back. `is_complete`: the model ended the answer itself, so a call in it is whole."""
+        """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
         out: list[AnswerPart] = []
         self._is_cut_off = not is_complete
         while self._state == "call":
@@ -176,7 +176,7 @@ class MarkedParts:
     # --- states ---------------------------------------------------------------------------------
 
     def _parts(self) -> Iterator[AnswerPart]:
-        """Go through the buffer as far as it is clear."""
+        """Process as much of the buffer as can be classified."""
         states = {"content": self._content, "reasoning": self._reasoning, "call": self._call}
         while raw := self._buffer.raw:
             state = self._state
@@ -267,7 +267,7 @@ class MarkedParts:
             yield from self._no_call(len(raw))
 
     def _end_call(self, raw: str, end: int) -> Iterator[AnswerPart]:
-        """Read the text up to `end` as calls. If it is none, it stays text."""
+        """Parse the text up to `end` as tool calls. If that fails, it stays text."""
         form = self._markers.calls
         assert form is not None
         text = raw[self._call_start : end]
@@ -281,7 +281,7 @@ class MarkedParts:
             yield from self._no_call(end)
 
     def _no_call(self, end: int) -> Iterator[AnswerPart]:
-        """What seemed to be a call is text, up to the last start marker or the first end marker in it."""
+        """Treat a malformed call as text, up to the last start marker or the first end marker in it."""
         form = self._markers.calls
         assert form is not None
         self._state = "content"
@@ -298,7 +298,7 @@ class MarkedParts:
         yield from self._text("content", self._buffer.take(length))
 
     def _calls_in_reasoning(self) -> list[AnswerPart]:
-        """Calls in reasoning that never ended: the model forgot the marker. Otherwise they are only considered."""
+        """Tool calls in reasoning whose end marker is missing. Calls in terminated reasoning are not run."""
         text = "".join(self._reasoning_text)
         if self._markers.calls is None or self._markers.calls.start not in text:
             return []

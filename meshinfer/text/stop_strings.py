@@ -1,11 +1,11 @@
-"""Finds stop strings in the text of an answer before that part is sent. Pure.
+"""Finds stop strings in the text of a completion before that part is sent. Pure.
 
 Text arrives in pieces cut anywhere, so a stop string may begin in one piece and end three pieces later. The scanner
-releases what can no longer be part of a stop string. It holds back the longest end of the text with which a stop string
+releases what can no longer be part of a stop string. It holds back the longest suffix of the text with which a stop string
 could begin: at most `len(longest stop) − 1` characters, so the delay is small.
 
 The stop string that counts is the one that is complete first; of two that are complete at the same character, the
-longer one. That does not depend on how the text was cut (a property test checks it), so streaming changes no answer.
+longer one. That does not depend on how the text was cut (a property test checks it), so streaming changes no completion.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ class Scanned:
     text: str
     """Text that can be sent now."""
     stop: str | None = None
-    """The stop string that was found. The answer ends before it, and nothing more is sent."""
+    """The stop string that was found. The completion ends before it, and nothing more is sent."""
 
 
 class StopScanner:
-    """Scans the text of one answer."""
+    """Scans the text of one completion."""
 
     def __init__(self, stops: Sequence[str]) -> None:
         """`stops`: non-empty strings. Without any, all text is released at once."""
         self._stops = tuple(dict.fromkeys(stops))
         if "" in self._stops:
-            raise ValueError("an empty stop string would end every answer before it begins")
+            raise ValueError("an empty stop string would end every response before it begins")
         self._held = ""
-        """The longest end of the text so far with which some stop string begins, without being complete."""
+        """The longest suffix of the text so far with which some stop string begins, without being complete."""
         self._over = False
 
     def push(self, text: str) -> Scanned:
@@ -69,7 +69,7 @@ class StopScanner:
 
 
 def longest_beginning(text: str, words: Iterable[str]) -> int:
-    """Length of the longest end of `text` with which one of `words` begins, without being complete."""
+    """Length of the longest suffix of `text` with which one of `words` begins, without being complete."""
     longest = 0
     for word in words:
         for length in range(min(len(word) - 1, len(text)), longest, -1):

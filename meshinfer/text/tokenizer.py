@@ -45,7 +45,7 @@ def load_tokenizer(
     """
     tokenizer = _read_tokenizer(directory / "tokenizer.json")
     padding = tokenizer.padding
-    # Some files keep the limits of a training run, which would cut or fill every prompt.
+    # Some files keep the limits of a training run, which would truncate or pad every prompt.
     tokenizer.no_truncation()
     tokenizer.no_padding()
     _apply_llama_rules(tokenizer, tokenizer_config, config)
@@ -68,7 +68,7 @@ def load_tokenizer(
 
 
 def vocabulary_difference(one: Path, other: Path) -> str:
-    """What tells the vocabularies of the models in two directories apart; empty if nothing does. Blocks for up to a second.
+    """A difference between the vocabularies of the models in two directories; empty if they match. Blocks for up to a second.
 
     Added tokens do not count: an instruct model has more of them than its base model, and texts hardly contain any.
 
@@ -156,7 +156,7 @@ def _add_missing(tokenizer: Tokenizer, added: list[AddedToken], named: Mapping[s
     known |= {token.content for token in added}
     missing: dict[str, AddedToken] = {}
     for name, value in named.items():
-        # Some models name an ordinary word as padding. As a special token, it would vanish from answers.
+        # Some models name an ordinary word as padding. As a special token, it would vanish from completions.
         is_word = name == "pad_token" and not _MARKER_CHARACTERS.intersection(_text(value))
         if not is_word:
             missing.setdefault(_text(value), _added_token(value, special=True))

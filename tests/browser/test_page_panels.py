@@ -318,7 +318,7 @@ def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
         assert link not in page.url
     with open_page(node, f"#sign-in={link}") as page:
         expect(page.get_by_label("API key")).to_be_visible()
-        expect(page.get_by_role("alert")).to_contain_text("link was used before")
+        expect(page.get_by_role("alert")).to_contain_text("link was already used")
 
 
 def test_a_lost_node_is_told_with_the_age_of_what_is_shown(

@@ -80,9 +80,9 @@ def test_names_are_escaped_in_a_plot(tmp_path: Path, saved: tuple[str, str]):
     ("content", "says"),
     [
         ("{", "not JSON"),
-        ("[]", "no placement and no saved run"),
-        ('{"previews": [{"error": "too large"}]}', "no placement"),
-        ('{"meshinfer_bench": 1}', "not a whole saved run"),
+        ("[]", "neither a placement nor a saved run"),
+        ('{"previews": [{"error": "too large"}]}', "neither a placement"),
+        ('{"meshinfer_bench": 1}', "not a valid saved run"),
         ('{"meshinfer_bench": 2}', "newer meshinfer"),
     ],
 )
@@ -100,7 +100,7 @@ def test_error_for_an_unknown_file_or_placement(saved: tuple[str, str]):
     result = run("tiny", "--compare", saved[0], "nowhere.json")
 
     assert result.exit_code == 1
-    assert "'nowhere.json' is no file" in result.stderr
+    assert "'nowhere.json' is neither a file" in result.stderr
 
 
 def test_different_models_are_not_compared(tmp_path: Path, saved: tuple[str, str]):

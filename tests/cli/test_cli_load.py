@@ -73,7 +73,7 @@ def test_load_waits_for_the_news_that_an_answer_has_ended(agent: ScriptedAgent, 
     monkeypatch.setattr(cli_load, "_TOLD_SECONDS", 0.0)
     result = CliRunner().invoke(app, ["load", "tiny", "--strategy", "pipeline", "--api", agent.url])
     assert result.exit_code == 1
-    assert "is answering requests" in result.output
+    assert "is serving requests" in result.output
     monkeypatch.setattr(cli_load, "_TOLD_SECONDS", 60.0)
     monkeypatch.setattr(cli_load.time, "sleep", lambda _: says_instance(agent, {**busy, "seats": SEATS}))
     result = CliRunner().invoke(app, ["load", "tiny", "--strategy", "pipeline", "--api", agent.url])

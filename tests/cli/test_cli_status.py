@@ -96,7 +96,7 @@ def test_superseded_placements_with_running_answers_are_shown():
     whole = instance("ready", seat("idA", 0, 6))
 
     outlived = [{"epoch": 3, "placement_id": "a"}]
-    assert "superseded placement: finishes its answers" in shown(mesh(MESH, [{**whole, "outlived": outlived}]))
+    assert "superseded placement: finishes its responses" in shown(mesh(MESH, [{**whole, "outlived": outlived}]))
     assert "superseded" not in shown(mesh(MESH, [whole]))
 
 

@@ -62,6 +62,6 @@ def test_up_join_and_invite_explain_nat(tmp_path: Path, monkeypatch: pytest.Monk
 
 def test_doctor_explains_nat(tmp_path: Path) -> None:
     set_mode(tmp_path, "nat")
-    (found,) = dict(command._checks(tmp_path, None, None, ""))["looking at the network"]()
+    (found,) = dict(command._checks(tmp_path, None, None, ""))["checking the network"]()
     assert found.state == "notice"
     assert REMEDY in found.do

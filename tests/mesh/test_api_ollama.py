@@ -281,7 +281,7 @@ async def test_failed_pull_raises_the_clients_own_exception(tmp_path: Path, stre
 async def test_embeddings_are_refused_with_the_reason(tmp_path: Path):
     async with running(tmp_path) as server:
         for call in (lambda client: client.embed(MODEL, "hello"), lambda client: client.embeddings(MODEL, "hello")):
-            with pytest.raises(ollama.ResponseError, match="models here generate text") as caught:
+            with pytest.raises(ollama.ResponseError, match="only generates text") as caught:
                 await ask(server, call)
             assert caught.value.status_code == 400
 

@@ -89,9 +89,9 @@ async def test_a_machine_without_a_working_tool_goes_on(tools: Path, content: st
 @pytest.mark.parametrize(
     ("has_tool", "stay_awake", "text", "do"),
     [
-        (True, True, "but not during an answer", "between answers"),
-        (True, False, "even during an answer", "stay_awake true"),
-        (False, True, "even during an answer", "Automatic Suspend"),
+        (True, True, "but not during a response", "between responses"),
+        (True, False, "even during a response", "stay_awake true"),
+        (False, True, "even during a response", "Automatic Suspend"),
     ],
 )
 def test_doctor_says_whether_answers_keep_the_machine_awake(

@@ -50,7 +50,7 @@ def test_short_silence_is_no_news(tell):
     assert tell(card("anna"), card("ben"), now=2) == []
     assert tell(card("anna"), now=3) == []
     (lost,) = tell(card("anna"), now=3 + LOST_SECONDS)
-    assert lost.startswith("ben does not answer any more.")
+    assert lost.startswith("ben no longer responds.")
     assert tell(card("anna"), card("ben"), now=20) == ["ben is back."]
 
 
@@ -67,7 +67,7 @@ def test_problem_is_told_with_what_follows(tell):
     tell(card("anna", "ready"), card("ben", "ready"))
 
     (failed,) = tell(card("anna", "ready"), card("ben", "failed", error="out of memory"))
-    assert failed == "tiny stopped: out of memory. It is loaded again for running answers and new requests."
+    assert failed == "tiny stopped: out of memory. It is loaded again for running responses and new requests."
 
 
 @pytest.mark.parametrize("error", ["lost contact with seat 1", "lost contact with node …ben."])
@@ -75,7 +75,7 @@ def test_problem_names_the_node(tell, error: str):
     tell(card("anna", "ready"), card("ben", "ready"))
 
     (failed,) = tell(card("anna", "failed", error=error), card("ben", "ready"))
-    assert failed == "tiny stopped: lost contact with ben. It is loaded again for running answers and new requests."
+    assert failed == "tiny stopped: lost contact with ben. It is loaded again for running responses and new requests."
 
 
 def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):
@@ -85,7 +85,7 @@ def test_model_stops_with_its_node_but_not_in_a_short_silence(tell):
     assert tell(card("anna", "ready"), card("ben", "ready"), now=2) == []
     assert tell(card("anna"), now=3) == []
     lost, stopped = tell(card("anna"), now=3 + LOST_SECONDS)
-    assert lost.startswith("ben does not answer")
+    assert lost.startswith("ben no longer responds")
     assert stopped == "tiny stopped, because ben is gone. The next request loads it again."
 
 

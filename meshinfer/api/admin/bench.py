@@ -1,7 +1,7 @@
-"""POST /bench/completions: prompts and answers of exact lengths, with the time of every token. Pure.
+"""POST /bench/completions: prompts and responses of exact lengths, with the time of every token. Pure.
 
-The request is handled like a chat completion, from admission to detokenising, with three differences: the prompt is given
-as a number of tokens or as token ids, end-of-sequence tokens do not end the answer, and each step gives one token.
+The request is handled like a chat completion, from admission to detokenizing, with three differences: the prompt is given
+as a number of tokens or as token ids, end-of-sequence tokens do not end the response, and each step gives one token.
 
     {"model": "smollm2-135m", "prompt_tokens": 512, "output_tokens": 128}
 
@@ -53,7 +53,7 @@ class BenchBody(BaseModel):
     prompt_ids: (
         Annotated[
             list[Annotated[Int, Field(ge=0, lt=2**31)]],
-            # With an error for each of a million values, a refusal would take seconds.
+            # An error for each of a million values would take seconds to build.
             Field(min_length=1, max_length=MAX_PROMPT_TOKENS, fail_fast=True),
         ]
         | None
@@ -65,7 +65,7 @@ class BenchBody(BaseModel):
     temperature: Annotated[float, Field(ge=0, le=10)] = 0.0
     stream: bool = False
     guesses: bool = False
-    """Let steps check guessed tokens, as in a chat. The answer to a random prompt often repeats itself, and then seems fast."""
+    """Allow speculative decoding, as in a chat. Output for a random prompt often repeats itself, which inflates the speed."""
 
 
 def parse_bench(body: Mapping[str, Any]) -> BenchBody:
@@ -103,7 +103,7 @@ def to_exact_ask(body: BenchBody) -> GenerationInput:
 
 @described(body=BenchBody, answer=BenchResult, media_types=(JSON, EVENTS))
 def adapt_bench(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-    """Generate an answer of an exact length, and measure the time of each token."""
+    """Generate a response of an exact length, and measure the time of each token."""
     del facts
     parsed = parse_bench(body)
     return to_exact_ask(parsed), BenchDialect(parsed)
@@ -158,7 +158,7 @@ def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:
         "prompt_tokens": usage.prompt_tokens,
         "output_tokens": usage.completion_tokens,
         "finish_reason": reason,
-        # On this node's monotonic clock, so that concurrent answers can be compared.
+        # On this node's monotonic clock, so that concurrent responses can be compared.
         "started_at_seconds": timing.started_at,
         "token_seconds": [round(at - timing.started_at, 6) for at in timing.token_times],
         "node_ids": list(timing.node_ids),

@@ -1,13 +1,13 @@
 """GET /events: the state of the mesh, and then each change, as server-sent events.
 
-The first event has everything, the next ones what has changed (`live_state`) with sentences that say why (`news`):
+The first event has the full state. Later ones have the changes (`live_state`) and messages that explain them (`notices`):
 
     data: {"node_id": "…", "version": "…", "time": 1797966405.5, "key_needed": false,
            "changed": {"nodes": {…}, "instances": {…}, …}, "gone": {}, "news": []}
     data: {"changed": {"members": {"12D3…": {"state": "dead", …}}}, "gone": {"nodes": ["12D3…"]},
-           "news": ["bob does not answer any more. …"]}
+           "news": ["bob no longer responds. …"]}
 
-Without changes an event without content is sent every HEARTBEAT_SECONDS, so that a page notices when the node is lost.
+Without changes, an empty event is sent every HEARTBEAT_SECONDS, so that a page notices when the node is lost.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from meshinfer.api.spec.endpoints import EVENTS, described
 from meshinfer.api.sse import CONTENT_TYPE, data_event
 
 LOOK_SECONDS = 0.5
-"""Interval at which changes are looked for while a client listens. Tokens per second and loading progress change all the
-time, so waiting for a signal would not make it rarer."""
+"""Polling interval while a client is connected. Tokens per second and loading progress change all the
+time, so waiting for a change signal would not reduce the work."""
 HEARTBEAT_SECONDS = 5.0
 
 
@@ -54,7 +54,7 @@ class EventsApi:
         clock_offset = time.time() - trio.current_time()
         own, news = self._backend.node_id, News()
         news.own = own
-        news.update(self._backend.topology(), (), trio.current_time())  # what is there already is no news
+        news.update(self._backend.topology(), (), trio.current_time())  # the initial state produces no notices
         state: State = live_state(self._backend, self._requests, clock_offset)
         yield data_event(
             {
@@ -68,7 +68,7 @@ class EventsApi:
             }
         )
         told = trio.current_time()
-        while not self._is_leaving():  # an open response would delay the end of the agent
+        while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
             before, state = state, live_state(self._backend, self._requests, clock_offset)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]

@@ -35,7 +35,7 @@ class HealthApi:
     async def _ready(self, request: Request) -> Response:
         """200 if this node can generate; 503 with a reason if not."""
         del request
-        ready, why = False, f"the generation path did not answer within {READY_SECONDS:.0f} s"
+        ready, why = False, f"the generation path did not respond within {READY_SECONDS:.0f} s"
         with trio.move_on_after(READY_SECONDS):
             ready, why = await self._backend.ready()
         body = {"status": "ready"} if ready else {"status": "not ready", "reason": why}

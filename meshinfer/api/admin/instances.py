@@ -69,13 +69,14 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import pool_sizes
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy
 from meshinfer.wire.messages import Place
 
 MOST_SHOWN = 256
-"""Placements of previews that are remembered; one takes about 2 KB."""
+"""Number of preview placements to cache; each takes about 2 KB."""
 
 # Fields of a preview. They are accepted, and ignored except for the placement, so that a preview can be posted
 # unchanged.
@@ -105,9 +106,9 @@ class _PlaceOptions(BaseModel):
     output_tokens: Annotated[int, Field(ge=1, lt=2**31)] | None = None
     objective: Objective | None = None
     draft: Annotated[str, Field(min_length=1, max_length=256)] | None = None
-    """A small model with the same vocabulary, which guesses the next tokens."""
+    """A draft model for speculative decoding: a small model with the same vocabulary."""
     strategy: Strategy | None = None
-    """Only placements of this kind: a `pipeline`, one group of nodes that share every layer (`tensor`), or a `hybrid`."""
+    """Only placements of this kind: `pipeline` parallelism, `tensor` parallelism, or a `hybrid` of both."""
     activations: Literal["exact", "bf16", "int8", "auto"] | None = None
     """How stages send activations: less precision takes less time on slow links, and can change tokens."""
     channel: Literal["direct", ChannelKind] | None = None
@@ -121,9 +122,9 @@ class _PlaceOptions(BaseModel):
     memory_limits: Annotated[list[str], Field(max_length=256)] = []
     """`node=8GiB`: use at most this much memory of this node."""
     replace: bool = False
-    """If the model runs with another placement, change that one instead of adding one. If that is refused, it stays."""
+    """If the model runs with another placement, change that one instead of adding one. If that is rejected, it stays."""
     remember: bool = False
-    """Load the model so again after a restart of this node, until it is unloaded."""
+    """Reload the model with these options after a restart of this node, until it is unloaded."""
 
 
 class _PreviewQuery(_PlaceOptions):
@@ -208,7 +209,7 @@ class ControlApi:
         stated_rate = _parse_rate(query.pop("download_rate", None))
         options = _parse_options(query)
         places = await self._places_for(options, self._backend.card_for_plan)
-        place, preview = await self._best_of(places)
+        place, preview = await preview_first(places, self._preview_of)
         model_id = place.model_id
         for plan in preview.plans:
             self._shown[plan.placement.placement_id] = plan.placement
@@ -263,7 +264,7 @@ class ControlApi:
         deadline = self._settings.request_deadline_seconds or self._settings.request_stall_seconds or math.inf
         try:
             with trio.fail_after(deadline):
-                place = (await self._best_of(places))[0] if places[1:] else places[0]
+                place = (await preview_first(places, self._preview_of))[0] if places[1:] else places[0]
                 instance = await self._backend.place(place)
         except (NoRoom, Refused) as error:
             refusals = await self._refusals(place)
@@ -293,24 +294,6 @@ class ControlApi:
         model_id = ModelId(request.path_params["model_id"])
         return JSONResponse({"model_id": model_id, "forgotten": await self._backend.forget(model_id)})
 
-    async def _best_of(self, places: Sequence[Place]) -> tuple[Place, Preview]:
-        """The one of `places` that a request would get, with its preview. If none fits, the refusal of one full context.
-
-        A smaller pool is better than an eviction, as long as it holds one conversation of the usual length.
-        """
-        usual_tokens = places[0].workload.context_tokens
-        previews: list[tuple[Place, Preview]] = []
-        for place in places:
-            if any(preview.plans for _, preview in previews) and place.workload.pool_tokens < usual_tokens:
-                break
-            preview = await self._preview_of(place)
-            if preview.plans and not preview.evicts:
-                return place, preview
-            previews.append((place, preview))
-        roomy = [each for each in previews if each[0].workload.pool_tokens >= usual_tokens]
-        possible = [each for each in previews if each[1].plans]
-        return min(possible, key=lambda each: len(each[1].evicts), default=roomy[-1])
-
     async def _preview_of(self, place: Place) -> Preview:
         return await self._backend.previews(place.model_id, place.workload, place.constraints, replaces=place.replaces)
 
@@ -334,7 +317,7 @@ class ControlApi:
     async def _places_for(
         self, options: _PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
     ) -> list[Place]:
-        """What `options` ask for, then smaller reservations as far as they leave that open."""
+        """The reservation that `options` request, followed by smaller ones where the options allow it."""
         model_id, workload, constraints = await self._interpret(options, card_of)
         if options.context:
             workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
@@ -352,7 +335,7 @@ class ControlApi:
         await self._check_draft(model_id, draft)
         usual = Workload()
         workload = Workload(
-            # Only a wish is refused if the model cannot have that much.
+            # Only an explicit value is rejected if it exceeds the model's limit.
             context_tokens=options.context or usual_context(await card_of(model_id), self._settings),
             concurrency=options.concurrency or self._settings.concurrency,
             prompt_tokens=options.prompt_tokens or usual.prompt_tokens,
@@ -370,13 +353,13 @@ class ControlApi:
         return model_id, workload, Constraints(nodes, exclude, layers, limits, strategy, activations, channel)
 
     async def _check_draft(self, model_id: ModelId, draft: str) -> None:
-        """Raises BadParameter if the numbers of the draft model's tokens mean other tokens to the model."""
+        """Raises BadParameter if the draft model's vocabulary differs from the model's."""
         if not draft:
             return
         small = await self._backend.text_directory(ModelId(draft))
         try:
             large = await self._backend.text_directory(model_id)
-        except UnknownModel:  # it is only planned, from what the hub says about it
+        except UnknownModel:  # the model is only being planned, from the hub's metadata
             return
         if difference := await trio.to_thread.run_sync(vocabulary_difference, large, small):
             raise BadParameter(
@@ -419,7 +402,7 @@ def instance_to_json(instance: Instance) -> dict[str, Any]:
         "instance_id": instance.instance_id,
         "model_id": instance.placement.model_id,
         "epoch": instance.epoch,
-        # Superseded placements from a network partition, which finish their running answers.
+        # Superseded placements from a network partition, which finish their running responses.
         "outlived": [{"epoch": epoch, "placement_id": key} for epoch, key in sorted(instance.superseded)],
         "state": instance.state,
         "progress": instance.progress,

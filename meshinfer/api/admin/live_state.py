@@ -1,7 +1,7 @@
 """What `GET /events` shows: this node's knowledge of the mesh as small items that change one by one. Pure.
 
 Each section maps an id to a JSON object. `difference` finds the items that changed, so that a page receives little and
-always shows what the API says. There are no prompts, answers and secrets in it.
+always shows what the API reports. There are no prompts, answers and secrets in it.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def _links(topology: Topology) -> dict[str, Any]:
 
 
 def _members(members: Iterable[MemberEntry], clock_offset: float) -> dict[str, Any]:
-    """The nodes that are not simply alive."""
+    """The nodes whose state is not `alive`."""
     return {
         member.node_id: {
             "name": member.name,

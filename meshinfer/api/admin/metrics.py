@@ -46,13 +46,13 @@ class Metrics:
         self._tokens = Counter("meshinfer_tokens", "Tokens by kind", ["kind"], registry=self._registry)
         self._first_token = Histogram(
             "meshinfer_time_to_first_token_seconds",
-            "From the session's start to its first token",
+            "Time from the start of a session to its first token",
             buckets=_FIRST_TOKEN_SECONDS,
             registry=self._registry,
         )
         self._between_tokens = Histogram(
             "meshinfer_inter_token_latency_seconds",
-            "Between two tokens of a session",
+            "Time between two tokens of a session",
             buckets=_BETWEEN_TOKENS_SECONDS,
             registry=self._registry,
         )

@@ -52,7 +52,7 @@ from meshinfer.serving.model_files.pulls import Pull
 
 _MAX_NAME_CHARACTERS = 256
 _ANNOUNCE_SECONDS = 10.0
-"""How long to wait until this node announces a model that it has stored. It looks every 2 s."""
+"""How long to wait until this node announces a model that it has stored. It polls every 2 s."""
 
 _MAX_BODY_BYTES = 4096
 
@@ -61,12 +61,12 @@ class _PullBody(TypedDict):
     model: str
     background: NotRequired[bool | None]
     spread: NotRequired[bool | None]
-    """Each node of the mesh gets the layers that it would run, instead of this node everything."""
+    """Each node gets only the layers that it would run, instead of this node getting all of them."""
 
 
 class _FoundModel(TypedDict):
     name: str
-    """What the other program calls it."""
+    """The model's name in the other program."""
     model_id: str
     program: str
     size_bytes: int
@@ -100,7 +100,7 @@ class PullingApi:
 
     @described(body=_PullBody, media_types=(JSON, LINES), others={202: PullAnswer})
     async def _pull(self, request: Request) -> Any:
-        """Get a model to this node, from another node or the hub; the lines show the progress."""
+        """Pull a model to this node, from another node or the hub; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
         name = body.get("model")
         if not isinstance(name, str):
@@ -137,8 +137,8 @@ class PullingApi:
         node_id = node_named(self._backend.topology(), named, "node") if named else self._backend.node_id
         if not await self._backend.cancel_pull(model_id, node_id):
             raise NotFound(
-                f"the agent does not pull {model_id}",
-                do="GET /pulls lists its pulls; a pull of the command line ends with Ctrl-C in its terminal",
+                f"the agent is not pulling {model_id}",
+                do="GET /pulls lists its pulls; to cancel a pull from the command line, press Ctrl-C in its terminal",
             )
         return JSONResponse({"model_id": model_id, "cancelled": True})
 
@@ -162,7 +162,7 @@ def model_to_pull(backend: Backend, name: str) -> ModelId:
 
     Raises:
         BadInput: this is not a model name.
-        UnknownModel: it is a short name that nobody knows. The text suggests similar ones.
+        UnknownModel: the short name is unknown. The message suggests similar ones.
     """
     held = {entry.model_id for entry in backend.models()}
     if found := _found_instead(name, held):
@@ -175,7 +175,7 @@ async def take_found_model(backend: Backend, name: object) -> None:
     """Store the model of this name, without a download, if another program on this node holds it and the mesh does not.
 
     Raises:
-        MeshinferError: as a pull.
+        MeshinferError: the same errors as a pull.
     """
 
     def held() -> set[ModelId]:
@@ -233,7 +233,7 @@ async def delete_model(backend: Backend, model_id: ModelId) -> None:
 
     Raises:
         UnknownModel: it is not here.
-        Refused: it is answering someone.
+        Refused: the model is serving requests.
     """
     await backend.pulls.cancel(model_id)
     placements = (one.placement for one in backend.instances() if one.placement.model_id == model_id)
@@ -244,7 +244,7 @@ async def delete_model(backend: Backend, model_id: ModelId) -> None:
 
 
 def pull_json(pull: Pull) -> dict[str, Any]:
-    """A pull, with the bytes of its present step."""
+    """A pull, with the bytes of its current step."""
     return {
         "model_id": pull.model_id,
         "step": pull.progress.what,
@@ -271,13 +271,13 @@ class FetchingApi:
 
     @described(body=_FetchBody, media_types=(JSON, LINES))
     async def _fetch(self, request: Request) -> ProgressLines:
-        """Copy a model's files from other nodes to this one; the lines show the progress."""
+        """Copy a model's files from other nodes to this one; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
         if not isinstance(name := body.get("model"), str):
             raise BadParameter("model", what_is("model", name), expected="the name of a model")
         await take_found_model(self._backend, name)
         model_id = parse_model_name(mesh_name(name, (entry.model_id for entry in self._backend.models())))
-        await self._backend.model_card(model_id)  # an unknown model has a proper status
+        await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}
 
         def progress(done_bytes: int, total_bytes: int) -> None:

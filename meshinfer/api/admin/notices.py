@@ -1,4 +1,4 @@
-"""What `meshinfer up` tells its user while it runs: who joined and left, and which models are ready where. Pure."""
+"""Notices that `meshinfer up` prints while it runs: which nodes joined or left, and which models are ready where. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshinfer.topology.graph import Topology
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """An instance as it was last told."""
+    """An instance as it was last reported."""
 
     model: str
     state: str
@@ -24,7 +24,7 @@ class _Seen:
 
 
 LOST_SECONDS = 5.0
-"""How long a node must be silent before that is told: a busy machine or a weak signal can pause for a few seconds."""
+"""How long a node must be silent before it is reported: a busy machine or a weak signal can pause for a few seconds."""
 
 
 class News:
@@ -32,19 +32,19 @@ class News:
 
     def __init__(self) -> None:
         self.own: NodeId | None = None
-        """This node, whose own arrival is no news."""
+        """This node, whose own arrival is not reported."""
         self._cards: dict[NodeId, NodeCard] = {}
-        """The last card of each node that the user believes to be there."""
+        """The last card of each node that has been reported as present."""
         self._silent_since: dict[NodeId, float] = {}
         self._lost: set[NodeId] = set()
         self._instances: dict[InstanceId, _Seen] = {}
 
     def update(self, topology: Topology, left: Collection[NodeId], now: float) -> list[str]:
-        """Sentences about what has changed since the last call. Call it at least every LOST_SECONDS.
+        """Notices about what has changed since the last call. Call it at least every LOST_SECONDS.
 
         Args:
             topology: the live nodes.
-            left: nodes that are gone on purpose.
+            left: nodes that left deliberately.
             now: in seconds.
         """
         names = _names([*self._cards.values(), *topology.nodes])
@@ -64,7 +64,7 @@ class News:
             if self._cards[node].takes_nothing or node in left:
                 yield f"{names[node]} left."
             elif now - self._silent_since.setdefault(node, now) >= LOST_SECONDS:
-                yield f"{names[node]} does not answer any more. Is it switched off, asleep or out of the network?"
+                yield f"{names[node]} no longer responds. Is it switched off, asleep or out of the network?"
                 self._lost.add(node)
             else:
                 continue
@@ -78,7 +78,7 @@ class News:
         for key, last in known.items():
             now = self._instances.get(key)
             if (now is None or now.state == "broken") and any(node in self._silent_since for node in last.nodes):
-                self._instances[key] = last  # nothing is told before its node is lost
+                self._instances[key] = last  # report nothing until its node counts as lost
         for key, now in self._instances.items():
             last = known.get(key)
             if last is None or (now.state, now.nodes) != (last.state, last.nodes):
@@ -101,8 +101,8 @@ def _seen(instance: Instance, known: _Seen | None) -> _Seen:
     nodes = tuple(dict.fromkeys(instance.placement.node_ids))
     pool_tokens = instance.placement.pool_tokens
     if known is not None and known.nodes == nodes and known.state == "ready":
-        is_resizing = state == "loading" and pool_tokens != known.pool_tokens  # told when it is done
-        # A seat that is being replaced may be missing for a moment: that is no news about a model that runs.
+        is_resizing = state == "loading" and pool_tokens != known.pool_tokens  # reported on completion
+        # A seat that is being replaced may be missing for a moment: do not report that for a running model.
         if instance.state == "placing" or is_resizing:
             return known
     return _Seen(instance.placement.model_id, state, nodes, pool_tokens)
@@ -125,7 +125,7 @@ def _sentence(now: _Seen, names: Mapping[NodeId, str], error: str) -> str:
     if now.state == "loading":
         return f"{now.model} is loading on {where}."
     if error:
-        return f"{now.model} stopped: {error}. It is loaded again for running answers and new requests."
+        return f"{now.model} stopped: {error}. It is loaded again for running responses and new requests."
     return (
         f"{now.model} is interrupted, because a node with a part of it is gone. It continues when other nodes have the "
         f"memory for that part; `meshinfer plan {now.model}` shows what is missing."
@@ -133,7 +133,7 @@ def _sentence(now: _Seen, names: Mapping[NodeId, str], error: str) -> str:
 
 
 def _names(cards: Iterable[NodeCard]) -> dict[NodeId, str]:
-    """The names of the nodes; those that share one with the end of their id."""
+    """The names of the nodes. Duplicate names get the end of the node's id."""
     by_id = {card.node_id: card.name for card in cards}
     count = Counter(by_id.values())
     return {node: name if count[name] == 1 else f"{name} (…{node[-8:]})" for node, name in by_id.items()}

@@ -35,7 +35,7 @@ class ProgressLines:
             job: raises a MeshinferError if it fails.
             line: its progress.
             last: the last line, if it succeeded. Otherwise that is the `error_body`.
-            error_body: in the form of the protocol.
+            error_body: in the format of the protocol.
             status_wait_seconds: how long the HTTP status waits for an early failure.
             has_begun: whether early failures are over.
         """

@@ -1,4 +1,4 @@
-"""The running and the last requests of this node: their phase, speed and outcome, without any text."""
+"""The running and most recent requests of this node: their phase, speed and outcome, without any text."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ class RequestProgress:
     started: float
     route: str = ""
     client: str = ""
-    """The program that sent it, as it calls itself."""
+    """The client program, as named in its User-Agent header."""
     state: Literal["running", "complete", "failed", "cancelled"] = "running"
     error_code: str = ""
     phase: str = "planning"
     """As in `wire.requests.Waiting`, or `answering`."""
     phase_done: float = 0.0
-    """Share of the phase."""
+    """Completed fraction of the phase."""
     prompt_tokens: int = 0
     output_tokens: int = 0
     first_token: float | None = None
     last_token: float | None = None
     ended: float | None = None
     repairs: int = 0
-    """How often the answer paused because a node was lost."""
+    """Number of failovers during the response."""
     node_ids: tuple[NodeId, ...] = ()
     """The nodes that computed the latest token, in pipeline order."""
 
@@ -58,7 +58,7 @@ class RequestProgress:
                 self.node_ids = event.node_ids
 
     def end(self, result: object) -> None:
-        """Note the result of the request: an error, or anything else for a complete answer."""
+        """Record the result of the request: an error, or anything else for a complete response."""
         if isinstance(result, MeshinferError):
             self.state, self.error_code = "failed", result.code
         else:

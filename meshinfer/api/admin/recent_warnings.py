@@ -23,7 +23,7 @@ class Warned:
 
 
 class RecentWarnings(logging.Handler):
-    """Keeps the last warnings, each text once."""
+    """Keeps the most recent warnings, without duplicates."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -39,7 +39,7 @@ class RecentWarnings(logging.Handler):
             del self._by_text[next(iter(self._by_text))]
 
     def all(self) -> tuple[Warned, ...]:
-        """The last warning comes last."""
+        """The warnings, oldest first."""
         self.acquire()
         try:
             return tuple(self._by_text.values())
@@ -48,7 +48,7 @@ class RecentWarnings(logging.Handler):
 
     @contextmanager
     def listening(self) -> Generator[None]:
-        """Keep the warnings that are logged meanwhile."""
+        """Record the warnings that are logged inside this context."""
         logger = logging.getLogger("meshinfer")
         logger.addHandler(self)
         try:

@@ -1,4 +1,4 @@
-"""The JSON of the control endpoints' answers, as types for their description. Tests compare them with real answers."""
+"""Response bodies of the control endpoints, as types for the OpenAPI document. Tests compare them with real responses."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class LossesAnswer(TypedDict):
 
 
 class PreviewsAnswer(TypedDict):
-    """`error` of a preview is null if the model can be placed so, and says why not otherwise."""
+    """A preview's `error` is null if the placement is possible, and gives the reason otherwise."""
 
     previews: list[dict[str, Any]]
     declined: list[dict[str, Any]]

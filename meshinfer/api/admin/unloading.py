@@ -1,4 +1,4 @@
-"""Frees the memory of a model on all nodes, unless it is answering someone."""
+"""Unloads a model from all nodes, unless it is serving requests."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from meshinfer.base.polling import wait_until
 from meshinfer.serving.instances import Instance
 
 IDLE_SECONDS = 10.0
-"""How long to wait for the end of running answers. Nodes report their number of sessions up to 4 s late, so a model that has
-just answered looks busy for that long."""
+"""How long to wait for the end of running responses. Nodes report their number of sessions up to 4 s late, so a model that has
+just finished a request looks busy for that long."""
 _LOOK_SECONDS = 0.25
 
 
@@ -20,7 +20,7 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
     """Delete the model's instances. Does nothing if there are none.
 
     Raises:
-        Refused: it still answers requests after IDLE_SECONDS.
+        Refused: it is still serving requests after IDLE_SECONDS.
     """
 
     def sessions() -> int:
@@ -31,14 +31,14 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
         await wait_until(lambda: not sessions(), _LOOK_SECONDS)
     if running := sessions():
         raise Refused(
-            f"{model_id} is answering {running} request{'s' * (running > 1)}",
+            f"{model_id} is serving {running} request{'s' * (running > 1)}",
             expected="none",
             do=f"wait for them, or end them with `meshinfer unload {model_id}`",
         )
     for instance in _instances(backend, model_id):
         try:
             await backend.delete(instance.instance_id)
-        except UnknownInstance:  # someone else was faster
+        except UnknownInstance:  # another client deleted it first
             continue
 
 

@@ -1,8 +1,8 @@
 """Converts the system prompt and the messages of Anthropic's API to the form that chat templates expect. Pure.
 
-One message of Anthropic's can become several: a user's message with results of tools is one message per result, and one
-for its text. Blocks that a model here cannot read are refused by name. Only a tool's result may have them, and the model
-is told what is missing: agents send a result again with every later request, so a refusal would end their conversation.
+One Anthropic message can become several: a user message with tool results yields one message per result, and one
+for its text. Unsupported blocks are rejected by name, except in tool results, where a placeholder
+replaces them: agents resend a result with every later request, so an error would end their conversation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshinfer.base.long_text import join_in_steps
 Block = Mapping[str, Any]
 
 SIGNATURE = "meshinfer"
-"""Stands where Anthropic signs its models' thoughts. Some clients drop those without a signature."""
+"""Placeholder for Anthropic's signature of thinking blocks. Some clients drop blocks without a signature."""
 
 # Claude Code begins its system prompt with such a line. It changes between requests and is not meant for the model.
 _BILLING = "x-anthropic-billing-header:"
@@ -29,7 +29,7 @@ def template_messages(system: Any, messages: Sequence[Mapping[str, Any]]) -> tup
     """The conversation, beginning with the system prompt if there is one.
 
     Raises:
-        BadParameter: a part is malformed, or a model here cannot read it.
+        BadParameter: a part is malformed, or unsupported.
     """
     out: list[dict[str, Any]] = []
     if text := system_text(system):
@@ -57,7 +57,7 @@ def system_text(system: Any) -> str:
 
 
 def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
-    """The blocks of a content, each with its path. A text is short for one block."""
+    """The blocks of a content field, each with its path. A string is shorthand for one block."""
     if isinstance(content, str):
         if content:
             yield path, {"type": "text", "text": content}
@@ -74,7 +74,7 @@ def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
 
 
 def _user(content: list[tuple[str, Block]]) -> list[dict[str, Any]]:
-    """The results of tools, and the texts between them."""
+    """The tool results, and the text between them."""
     out: list[dict[str, Any]] = []
     texts: list[str] = []
     for path, block in content:
@@ -127,7 +127,7 @@ def _given(block: Block, path: str, *names: str) -> list[str]:
 
 
 def _text(block: Block, path: str, *, in_result: bool = False) -> str:
-    """What a block tells the model."""
+    """The text of a block, as the model sees it."""
     match block.get("type"):
         case "text":
             return text_field(block, "text", path)
@@ -153,7 +153,9 @@ def _text(block: Block, path: str, *, in_result: bool = False) -> str:
             raise BadParameter(f"{path}.type", f"'{path}' has no type", expected="a block with a type, such as 'text'")
     if in_result:
         return f"[{what}, which you cannot read]"
-    raise UnsupportedParameter(path, f"'{path}' is {what}", expected="text", do="leave it out: models here read text")
+    raise UnsupportedParameter(
+        path, f"'{path}' is {what}", expected="text", do="remove it: only text input is supported"
+    )
 
 
 def _changes_tools(block: Block) -> bool:
@@ -164,12 +166,12 @@ def _changes_tools(block: Block) -> bool:
 
 
 def signature_with(thoughts: str) -> str:
-    """A signature that brings the thoughts back with the next request, for clients that want them omitted."""
+    """A signature that carries the reasoning back in the next request, for clients that want it omitted."""
     return f"{SIGNATURE}.{base64.b64encode(thoughts.encode()).decode()}"
 
 
 def hidden_thoughts(signature: Any) -> str:
-    """The thoughts in a signature of `signature_with`. Empty for all others."""
+    """The reasoning in a signature from `signature_with`. Empty for other signatures."""
     name, _, data = signature.partition(".") if isinstance(signature, str) else ("", "", "")
     if name != SIGNATURE:
         return ""

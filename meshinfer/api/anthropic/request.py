@@ -33,13 +33,13 @@ from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import bad_parameter
 
-# Fields that would change the answer and are not supported.
+# Fields that would change the response and are not supported.
 _NOT_SERVED: Mapping[str, str] = {
     "mcp_servers": "nodes do not connect to MCP servers",
-    "container": "nodes run no code for a model",
+    "container": "code execution is not supported",
 }
 
-# OpenAI's names. Anthropic refuses them, too.
+# OpenAI's names. Anthropic rejects them, too.
 _FOREIGN: Mapping[str, str] = {
     "max_completion_tokens": "max_tokens",
     "max_output_tokens": "max_tokens",
@@ -56,7 +56,7 @@ def _fixed(value: Any) -> Any:
 
 class _Thinking(Tolerant):
     type: Literal["enabled", "adaptive", "between_tools", "disabled"]
-    """Models here know only on and off."""
+    """Reasoning can only be switched on or off."""
     display: Literal["summarized", "omitted"] | None = None
 
 
@@ -96,7 +96,7 @@ class MessagesBody(Tolerant, SamplingOptions):
     thinking: _Thinking | None = None
     output_config: _OutputConfig = _OutputConfig()
     output_format: _Format | None = None
-    """The older place of `output_config.format`."""
+    """The former location of `output_config.format`."""
 
     @property
     def thinks(self) -> bool:
@@ -106,7 +106,7 @@ class MessagesBody(Tolerant, SamplingOptions):
 
 @described(body=MessagesBody, answer=AnthropicMessage, media_types=(JSON, EVENTS))
 def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-    """Answer a conversation, as in Anthropic's API."""
+    """Generate a chat response, as in Anthropic's API."""
     parsed = parse_messages(body)
     dialect = MessagesDialect(
         facts.request_id,

@@ -1,6 +1,6 @@
-"""Encodes responses in Anthropic's form. Pure.
+"""Encodes responses in Anthropic's format. Pure.
 
-A message consists of blocks of thoughts, text and tool calls. In a stream, one block is open at a time:
+A message consists of thinking, text and tool call blocks. In a stream, one block is open at a time:
 
     message_start, content_block_start, content_block_delta …, content_block_stop, …, message_delta, message_stop
 """
@@ -41,7 +41,7 @@ class MessagesDialect:
         """Number of closed blocks, which is also the index of the open one."""
         self._calls = 0
         self._hidden = ""
-        """Thoughts of the open block, if they go into its signature."""
+        """Reasoning of the open block, if they go into its signature."""
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------
@@ -160,7 +160,7 @@ class MessagesDialect:
 
 
 class CountDialect(MessagesDialect):
-    """Encodes the response to one request for the number of its tokens."""
+    """Encodes the response to a token count request."""
 
     def __init__(self, request_id: str, model: str) -> None:
         super().__init__(request_id, model, stream=False, max_tokens=0, thoughts="none")

@@ -1,4 +1,4 @@
-"""Decides which tools of a request in Anthropic's form the model may call. Pure.
+"""Decides which tools of a request in Anthropic's format the model may call. Pure.
 
 A tool with `defer_loading` is not shown to the model until the conversation refers to it: in the result of a search for
 tools, or in a `tool_addition` of a system message. Claude Code keeps its prompts short in this way.
@@ -16,7 +16,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.request_fields import Tolerant
 from meshinfer.api.validation import shown, what_is
 
-# Tools that Anthropic's servers run. Beside other tools they are ignored, since a model may always do without them.
+# Anthropic's server tools. They are ignored if there are other tools, since a model can always do without them.
 _HOSTED = re.compile(r"(web_search|web_fetch|code_execution|tool_search_tool|advisor)_.*")
 
 
@@ -36,7 +36,9 @@ def callable_tools(
     """
     definitions = _definitions(tools)
     if not definitions and choice.type in ("any", "tool"):
-        raise BadParameter("tool_choice", "'tool_choice' demands a call and there is no tool", do="add 'tools'")
+        raise BadParameter(
+            "tool_choice", "'tool_choice' requires a tool call, but no tool is defined", do="add 'tools'"
+        )
     if not definitions or choice.type == "none":
         return None
     visible = {
@@ -64,7 +66,7 @@ def callable_tools(
 
 
 def _definitions(tools: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
-    """The tools that the client runs, by name, in the form that chat templates expect."""
+    """The tools that the client runs, by name, in the format that chat templates expect."""
     out: dict[str, dict[str, Any]] = {}
     for index, tool in enumerate(tools):
         if not _HOSTED.fullmatch(str(tool.get("type"))):
@@ -73,7 +75,7 @@ def _definitions(tools: Sequence[Mapping[str, Any]]) -> dict[str, dict[str, Any]
     if tools and not out:
         raise UnsupportedParameter(
             "tools",
-            f"Anthropic's servers would run {shown(tools[0]['type'])}, and nothing here does",
+            f"{shown(tools[0]['type'])} is an Anthropic server tool, which is not supported",
             do="define a tool that your program runs",
         )
     return out
@@ -84,7 +86,7 @@ def _definition(tool: Mapping[str, Any], path: str) -> dict[str, Any]:
     if kind not in (None, "custom"):
         raise UnsupportedParameter(
             f"{path}.type",
-            f"'{path}' has the type {shown(kind)}, which models here do not know",
+            f"'{path}' has the type {shown(kind)}, which is not supported",
             do="define it as a tool of your own, with an 'input_schema'",
         )
     if not isinstance(name, str) or not name:

@@ -52,7 +52,7 @@ def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
 
 
 def capabilities(template: str, *, can_infill: bool = False) -> list[str]:
-    """What a model with this chat template can do. An empty one belongs to a model that only continues texts."""
+    """The capabilities of a model with this chat template. An empty template indicates a base model."""
     found = ["completion"]
     if re.search(r"\btools\b", template):
         found.append("tools")

@@ -40,7 +40,7 @@ from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
 
 VERSION = "0.40.0"
-"""The version of Ollama whose API this is. Clients refuse servers with a lower one than they know; VS Code wants 0.6.4."""
+"""The version of Ollama whose API this is. Clients reject servers with a lower one than they know; VS Code wants 0.6.4."""
 
 _FOREVER_SECONDS = 100 * 365 * 86400
 """Models stay loaded until somebody unloads them."""
@@ -141,7 +141,7 @@ class OllamaModelsApi:
 
     @described(body=_PullBody, media_types=(JSON, LINES))
     async def _pull(self, request: Request) -> Any:
-        """Get a model to this node; the lines show the progress."""
+        """Pull a model to this node; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
         model_id = model_to_pull(self._backend, _name_in(body))
         form: dict[str, Any] = {"line": _progress, "last": {"status": "success"}, "error_body": ollama_body}
@@ -157,15 +157,15 @@ class OllamaModelsApi:
         return Response()
 
     async def _embed(self, request: Request) -> Response:
-        """Always refused: models here generate text."""
+        """Always fails: embeddings are not supported."""
         del request
         raise BadInput(
-            "embeddings are not supported: models here generate text",
-            do="use another server for embeddings; most programs have a setting of their own for it",
+            "embeddings are not supported: meshinfer only generates text",
+            do="use another server for embeddings; most programs have a separate setting for it",
         )
 
     async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
-        """The cards that are here in time, each with the usable context."""
+        """The model cards that arrive in time, each with the usable context."""
 
         async def get(model_id: ModelId) -> tuple[ModelCard, int]:
             return await self._backend.model_card(model_id), await self._backend.usable_context(model_id)

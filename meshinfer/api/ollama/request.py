@@ -1,7 +1,7 @@
 """Parses the bodies of Ollama's `/api/chat` and `/api/generate`. Pure.
 
 Ollama ignores fields and options that it does not know, and clients rely on that. Only what looks like a misspelt one is
-refused, and what would change the answer and is not supported. A request without a prompt loads the model, or frees its
+rejected, and what would change the response and is not supported. A request without a prompt loads the model, or frees its
 memory with `keep_alive: 0`.
 """
 
@@ -108,7 +108,7 @@ class OllamaBody(Tolerant):
     logprobs: bool = False
     top_logprobs: Annotated[Int, Field(ge=0, le=20)] = 0
     truncate: bool = True
-    """Drop the oldest turns of a conversation that does not fit. False: refuse it."""
+    """Drop the oldest turns of a conversation that does not fit. False: reject it."""
 
 
 class ChatBody(OllamaBody):
@@ -124,7 +124,7 @@ class GenerateBody(OllamaBody):
     prompt: str = ""
     system: str = ""
     suffix: str = ""
-    """The text after the answer, for models with fill-in-the-middle tokens."""
+    """The text after the response, for models with fill-in-the-middle tokens."""
     raw: bool = False
     context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
 
@@ -140,7 +140,7 @@ class OllamaRequest:
     task: Task
     ask: GenerationInput
     conversation: tuple[Mapping[str, Any], ...] | None = None
-    """What the answer continues, for the `context` of the response. None: the response has none."""
+    """What the response continues, for the `context` of the response. None: the response has none."""
 
 
 def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
@@ -197,7 +197,7 @@ class ContextWriter:
     """Makes the `context` of a response: an encoding of the conversation that only the server reads."""
 
     def __init__(self, conversation: Sequence[Mapping[str, Any]]) -> None:
-        """Compresses everything but the answer. Call this in a thread: a long conversation takes a tenth of a second."""
+        """Compresses everything but the response. Call this in a thread: a long conversation takes a tenth of a second."""
         self._compressor = zlib.compressobj()
         self._data = self._compressor.compress(memoryview(to_json_in_steps(conversation))[:-1])  # without "]"
 
@@ -217,8 +217,8 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
     except (ValueError, TypeError, zlib.error):  # pydantic's errors are ValueErrors
         raise BadParameter(
             "context",
-            "'context' is not from an answer of this server",
-            expected="the 'context' of an earlier answer, unchanged",
+            "'context' is not from a response of this server",
+            expected="the 'context' of an earlier response, unchanged",
             do="leave it out, or send the conversation to /api/chat",
         ) from None
     return [{"role": message.role, "content": message.content} for message in messages]
@@ -227,7 +227,7 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
 def _without_prompt(body: OllamaBody) -> OllamaRequest:
     frees = _keep_alive_seconds(body.keep_alive) == 0
     common = replace(_common(body, None), answer_format=None)
-    # Any prompt does: loading ends with the first token, and freeing needs none.
+    # Any prompt works: loading ends with the first token, and unloading needs none.
     ask = replace(common, prompts=((0,),), max_new_tokens=0 if frees else 1, unload=frees)
     if frees:
         ask = replace(ask, keep_alive_seconds=None)
@@ -294,7 +294,7 @@ def _answer_format(given: Any) -> AnswerFormat | None:
 
 
 def _for_template(message: _Message) -> Mapping[str, Any]:
-    """The message in the form that chat templates read."""
+    """The message in the format that chat templates read."""
     rendered: dict[str, Any] = {
         "role": message.role,
         "content": message.content,
@@ -323,8 +323,8 @@ def _parse_message(index: int, message: Any) -> _Message:
 
 def _refuse_images(images: Any, param: str) -> None:
     if images:
-        what = f"'{param}' is not supported: models here read text only"
-        raise UnsupportedParameter(param, what, do="leave the images out, or ask a model elsewhere that sees")
+        what = f"'{param}' is not supported: this model does not accept images"
+        raise UnsupportedParameter(param, what, do="remove the images, or use a server with a vision model")
 
 
 def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, Any]:

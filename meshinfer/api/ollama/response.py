@@ -1,7 +1,7 @@
 """Encodes the responses of Ollama's `/api/chat` and `/api/generate`: one JSON object, or a line of JSON per piece. Pure.
 
 The last line has `"done": true`, the reason, the number of tokens and the durations in nanoseconds. A failed stream ends
-with `{"error": …}` instead. A line with an empty text is the sign of life.
+with `{"error": …}` instead. A line with an empty text is a heartbeat.
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ CONTENT_TYPE = "application/x-ndjson"
 
 @described(body=ChatBody, answer=OllamaChat, media_types=(JSON, LINES))
 def adapt_ollama_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-    """Answer a conversation, as in Ollama's API."""
+    """Generate a chat response, as in Ollama's API."""
     request = parse_chat(body)
     return request.ask, OllamaDialect(request, facts, "chat")
 
 
 @described(body=GenerateBody, answer=OllamaText, media_types=(JSON, LINES))
 def adapt_ollama_generate(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-    """Answer a prompt, as in Ollama's API."""
+    """Generate a response to a prompt, as in Ollama's API."""
     request = parse_generate(body)
     return request.ask, OllamaDialect(request, facts, "generate")
 
 
 def timestamp(unix_seconds: float) -> str:
-    """A time in Ollama's form. Always with fractions, because some clients parse no other form."""
+    """A time in Ollama's format. Always with fractions, because some clients parse no other form."""
     return datetime.fromtimestamp(unix_seconds, UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -71,17 +71,17 @@ class OllamaDialect:
     content_type = CONTENT_TYPE
 
     def __init__(self, request: OllamaRequest, facts: RequestFacts, form: Literal["chat", "generate"]) -> None:
-        # Loading and freeing have no text to stream, and clients expect one object.
+        # Loading and unloading have no text to stream, and clients expect one object.
         self.stream = request.body.stream and request.task == "answer"
         self._request = request
         self._request_id = facts.request_id
         self._form = form
         self._head = {"model": facts.model or request.body.model, "created_at": timestamp(facts.created)}
         self._calls = 0
-        """Number of function calls so far."""
+        """Number of tool calls so far."""
         self._context = ContextWriter(request.conversation) if request.conversation is not None else None
         self._texts: list[str] = []
-        """The answer so far, for `context`."""
+        """The response so far, for `context`."""
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------
@@ -109,7 +109,7 @@ class OllamaDialect:
         return to_json(ollama_body(error)) + b"\n"
 
     def sign_of_life(self, waiting: Waiting | None) -> bytes:
-        del waiting  # clients have no place for it
+        del waiting  # clients have no field for it
         return self._line({**self._answer(TextDelta("")), "done": False})
 
     # --- whole ----------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ class OllamaDialect:
         return to_json({**self._head, **fields}) + b"\n"
 
     def _answer(self, delta: TextDelta) -> dict[str, Any]:
-        """A part of the answer, or all of it."""
+        """A part of the response, or all of it."""
         if self._context is not None:
             self._texts.append(delta.text)
         more: dict[str, Any] = {"thinking": delta.reasoning} if delta.reasoning else {}
@@ -170,7 +170,7 @@ class OllamaDialect:
     def _logprobs(self, delta: TextDelta, model: TextSide) -> dict[str, Any]:
         if not (self._request.body.logprobs and delta.tokens):
             return {}
-        # Encoded one by one, because encoding all at once would stop other threads for as long as it takes.
+        # Encoded one by one, because encoding all at once would hold the GIL for too long.
         return {"logprobs": [Raw(to_json(token_logprob(token, model))) for token in delta.tokens]}
 
 

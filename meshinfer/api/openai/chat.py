@@ -1,6 +1,6 @@
 """Adapter for OpenAI's chat completions: parses request bodies and encodes responses. Pure.
 
-`openai_fields` says which fields are ignored and which are refused.
+`fields.py` defines which fields are ignored and which are rejected.
 """
 
 from __future__ import annotations
@@ -83,14 +83,14 @@ class _Message(Tolerant):
     name: str | None = None
     tool_calls: Annotated[list[_ToolCall], Field(max_length=MAX_TOOL_CALLS)] | None = None
     function_call: _Function | None = None
-    """The old form of `tool_calls`."""
+    """The legacy form of `tool_calls`."""
     tool_call_id: str | None = None
     reasoning_content: str | None = None
     reasoning: str | None = None
     """The same under another name."""
     refusal: str | None = None
     prefix: bool = False
-    """The last message is the beginning of the answer, as for DeepSeek and Mistral."""
+    """The last message is the beginning of the response, as for DeepSeek and Mistral."""
     partial: bool = False
     """The same for Moonshot and Qwen."""
 
@@ -99,7 +99,7 @@ Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max", "de
 
 
 class _Reasoning(Tolerant):
-    """OpenRouter's form of `reasoning_effort`."""
+    """OpenRouter's format of `reasoning_effort`."""
 
     effort: Effort | None = None
     enabled: bool | None = None
@@ -126,9 +126,9 @@ class ChatBody(OpenAiBody):
     tool_choice: Any = None
     parallel_tool_calls: bool = True
     functions: Annotated[list[FunctionDefinition], Field(max_length=MAX_TOOLS)] | None = None
-    """The old form of `tools`."""
+    """The legacy form of `tools`."""
     function_call: Any = None
-    """The old form of `tool_choice`."""
+    """The legacy form of `tool_choice`."""
     enable_thinking: bool | None = None
     chat_template_kwargs: Annotated[dict[str, Any], Field(max_length=64)] | None = None
     """Variables for the chat template. They replace those that follow from `enable_thinking` and `reasoning_effort`."""
@@ -137,7 +137,7 @@ class ChatBody(OpenAiBody):
 
     @property
     def uses_old_functions(self) -> bool:
-        """The client expects `function_call` in the answer."""
+        """The client expects `function_call` in the response."""
         return bool(self.functions) and not self.tools
 
 
@@ -179,7 +179,7 @@ def _parse_message(index: int, message: Any) -> _Message:
 
 @described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS))
 def adapt_chat(body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-    """Answer a conversation, as in OpenAI's API."""
+    """Generate a chat completion, as in OpenAI's API."""
     parsed = parse_chat(body)
     completion_id = f"chatcmpl-{facts.request_id}"
     return to_ask(parsed), ChatDialect(
@@ -266,7 +266,7 @@ class ChatDialect(OpenAiDialect):
         for index, choice in enumerate(choices):
             # OpenAI's schema requires `refusal` and `logprobs`, also when they are null.
             calls = choice.delta.tool_calls
-            # Clients of OpenAI test for null to learn that there are only calls.
+            # Clients of OpenAI test for null to detect a response with only tool calls.
             message: dict[str, Any] = {
                 "role": "assistant",
                 "content": choice.text if choice.text or not calls else None,
@@ -299,7 +299,7 @@ class ChatDialect(OpenAiDialect):
         return self._roles() or self._chunk(0, {})
 
     def _roles(self) -> bytes:
-        """The first delta of each choice; empty after that. OpenAI's client fails if another choice than 0 begins."""
+        """The first delta of each choice; empty after that. OpenAI's client fails if the first chunk is not for choice 0."""
         if self._has_begun:
             return b""
         self._has_begun = True
@@ -323,7 +323,7 @@ class ChatDialect(OpenAiDialect):
         """The log-probabilities of a piece. None if not requested, or if it has no tokens (unless `empty`)."""
         if not self._logprobs_wanted or not (delta.tokens or empty):
             return None
-        # Encoded one by one, because encoding all at once would stop other threads for as long as it takes.
+        # Encoded one by one, because encoding all at once would hold the GIL for too long.
         return {"content": [Raw(to_json(token_logprob(token, model))) for token in delta.tokens], "refusal": None}
 
 
@@ -355,7 +355,7 @@ def _template_arguments(body: ChatBody) -> dict[str, Any]:
 
 
 def _for_template(message: _Message) -> dict[str, Any]:
-    """A message for the chat template, in today's form: old and odd roles are replaced, arguments become objects."""
+    """A message for the chat template, in the current format: legacy and unusual roles are replaced, arguments become objects."""
     out: dict[str, Any] = {
         "role": {"developer": "system", "function": "tool"}.get(message.role, message.role),
         "content": message.content if message.content is not None else message.refusal or "",

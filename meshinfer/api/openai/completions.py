@@ -26,7 +26,7 @@ MAX_ANSWERS = 2048
 """OpenAI's limit for the prompts of a request. Here it includes their choices, each of which is a session."""
 
 DEFAULT_MAX_TOKENS = 16
-"""OpenAI's. Models without a chat template seldom end by themselves."""
+"""OpenAI's default. Models without a chat template seldom stop by themselves."""
 
 _GivenPrompt = str | tuple[int, ...]
 
@@ -80,18 +80,18 @@ def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, Generatio
         raise UnsupportedParameter(
             "best_of",
             "'best_of' is not supported: all choices are returned",
-            do="leave it out, or make it equal to 'n'",
+            do="omit it, or set it equal to 'n'",
         )
     if parsed.echo and parsed.logprobs is not None:
         raise UnsupportedParameter(
             "echo",
             "'echo' with 'logprobs' is not supported: only new tokens have log-probabilities",
-            do="leave one of them out",
+            do="omit one of them",
         )
     prompts = _prompts(body["prompt"])
     if len(prompts) * parsed.n > MAX_ANSWERS:
         many = f"'prompt' has {len(prompts)} entries, with {parsed.n} choices each"
-        raise BadParameter("prompt", many, expected=f"at most {MAX_ANSWERS} answers in total")
+        raise BadParameter("prompt", many, expected=f"at most {MAX_ANSWERS} completions in total")
     common = to_common_input(parsed, top_logprobs=parsed.logprobs)
     return parsed, replace(
         common, prompts=prompts, suffix=parsed.suffix, echo=parsed.echo, max_new_tokens=_max_new_tokens(parsed)
@@ -99,7 +99,7 @@ def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, Generatio
 
 
 def _max_new_tokens(body: CompletionBody) -> int | None:
-    """The limit for new tokens. 0 is one as well: with `echo`, only the prompt is returned."""
+    """The limit for new tokens. 0 is a valid limit: with `echo`, only the prompt is returned."""
     limit = DEFAULT_MAX_TOKENS if body.token_limit is None else body.token_limit
     return limit if limit >= 0 else None
 

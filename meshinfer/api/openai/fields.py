@@ -1,6 +1,6 @@
-"""Decides which fields of a request for a chat completion or a legacy completion are read, ignored or refused. Pure.
+"""Decides which fields of a request for a chat completion or a legacy completion are read, ignored or rejected. Pure.
 
-A field that cannot change the answer is ignored. One that would change it and is not supported is refused by name,
+A field that cannot change the response is ignored. One that would change it and is not supported is rejected by name,
 unless its value asks for what happens anyway, such as `"modalities": ["text"]`. Null means absent.
 """
 
@@ -14,7 +14,7 @@ from meshinfer.api.request_fields import without_nulls
 from meshinfer.api.sampling_options import IGNORED_DETAILS, REFUSED_UNLESS, SYNONYMS, supported_sampling
 
 # OpenAI's fields about end users, storage, caching, speed and price, and those of other servers that clients also send
-# to this one. By their definitions they do not change an answer.
+# to this one. By their definitions they do not change a response.
 IGNORED = frozenset(
     (
         *("user", "metadata", "store", "safety_identifier", "service_tier", "prediction"),
@@ -28,7 +28,7 @@ IGNORED = frozenset(
     )
 )
 
-# Unsupported fields, with the values that ask for nothing else than a normal answer.
+# Unsupported fields, with the values that have no effect.
 NOT_SERVED: Mapping[str, tuple[Any, ...]] = {
     "modalities": (["text"], []),
     "audio": (),
@@ -58,16 +58,16 @@ OTHER_NAMES: Mapping[str, str] = {
 }
 
 _REASONS: Mapping[str, str] = {
-    "modalities": "answers are text only",
-    "audio": "answers are text only",
-    "verbosity": "models here have no such setting",
-    "web_search_options": "models here do not search the web",
-    "moderation": "nothing here moderates texts",
+    "modalities": "only text output is supported",
+    "audio": "only text output is supported",
+    "verbosity": "no model has this setting",
+    "web_search_options": "web search is not available",
+    "moderation": "moderation is not available",
 }
 
 
 def supported_fields(body: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of `body` that have a meaning here.
+    """The fields of `body` that are supported.
 
     Raises:
         UnsupportedParameter: a field asks for something that is not supported.
@@ -79,7 +79,7 @@ def supported_fields(body: Mapping[str, Any]) -> dict[str, Any]:
             given.setdefault(name, value)
     for name, harmless in NOT_SERVED.items():
         if name in given and given[name] not in harmless:
-            why = _REASONS.get(name, "answers here are made without it")
+            why = _REASONS.get(name, "this server does not implement it")
             raise UnsupportedParameter(name, f"'{name}' is not supported: {why}", do="leave it out")
     if not given.get("stream"):
         given.pop("stream_options", None)

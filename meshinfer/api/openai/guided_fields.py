@@ -1,4 +1,4 @@
-"""Fields in which clients of vLLM and llama.cpp ask for a format that OpenAI's `response_format` cannot express. Pure.
+"""Structured output fields of vLLM and llama.cpp, for formats that OpenAI's `response_format` cannot express. Pure.
 
 | server    | fields                                                                                    |
 |-----------|-------------------------------------------------------------------------------------------|

@@ -24,9 +24,9 @@ MAX_CHOICES = 128
 class _StreamOptions(Strict):
     include_usage: bool = False
     include_obfuscation: bool = False
-    """Padding against traffic analysis. It does not affect the answer."""
+    """Padding against traffic analysis. It does not affect the response."""
     continuous_usage_stats: bool = False
-    """vLLM's wish for usage in every chunk. The last one has it."""
+    """vLLM's option for usage in every chunk. Only the last chunk has it."""
 
 
 class OpenAiBody(GuidedFields, SamplingOptions):

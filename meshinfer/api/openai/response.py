@@ -37,7 +37,7 @@ class OpenAiDialect:
         return last + DONE
 
     def failed(self, error: MeshinferError) -> bytes:
-        # Without [DONE], because that means that the answer is complete.
+        # Without [DONE], because that means that the response is complete.
         return data_event(openai_body(error))
 
     def sign_of_life(self, waiting: Waiting | None) -> bytes:
@@ -49,7 +49,7 @@ class OpenAiDialect:
         return to_json(openai_body(error))
 
     def _empty_piece(self) -> bytes:
-        """A chunk that adds nothing to the answer."""
+        """A chunk that adds nothing to the response."""
         raise NotImplementedError
 
     def _choice_event(self, choice: dict[str, Any]) -> bytes:

@@ -1,6 +1,6 @@
-"""The tools of a chat completion: parses `tools`, `tool_choice` and their old forms, and writes calls. Pure.
+"""The tools of a chat completion: parses `tools`, `tool_choice` and their legacy forms, and writes calls. Pure.
 
-`functions` and `function_call` are the old forms. Their answers have `message.function_call` instead of `tool_calls`.
+`functions` and `function_call` are the legacy forms. Their answers have `message.function_call` instead of `tool_calls`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_TOOLS = 1024
 
 
 class _Definition(BaseModel):
-    """Clients send further fields, such as `cache_control`, which do not change an answer."""
+    """Clients send further fields, such as `cache_control`, which do not change a response."""
 
     model_config = ConfigDict(extra="ignore", strict=True, frozen=True, hide_input_in_errors=True)
 
@@ -45,7 +45,7 @@ class ToolDefinition(_Definition):
 
 @dataclass(frozen=True, slots=True)
 class _Choice:
-    """What `tool_choice` or `function_call` demands."""
+    """What `tool_choice` or `function_call` requires."""
 
     mode: Literal["none", "auto", "required"] = "auto"
     only: str | None = None
@@ -70,7 +70,7 @@ def tools_of(tools: Sequence[ToolDefinition], choice: Any, *, parallel: bool) ->
 
 
 def functions_of(functions: Sequence[FunctionDefinition], choice: Any) -> Tools | None:
-    """The same for `functions` and `function_call`, with which an answer has at most one call."""
+    """The same for `functions` and `function_call`, with which a response has at most one call."""
     return chosen(functions, choice, "function_call", parallel=False)
 
 
@@ -83,7 +83,7 @@ def chosen(functions: Sequence[FunctionDefinition], given: Any, param: str, *, p
             raise BadParameter(param, f"'{param}' names {shown(name)}", expected="a function that the request defines")
     allowed = [function for function in functions if choice.allowed is None or function.name in choice.allowed]
     if choice.mode == "required" and not allowed:
-        raise BadParameter(param, f"'{param}' demands a call and there is no function", do="add 'tools'")
+        raise BadParameter(param, f"'{param}' requires a tool call, but no function is defined", do="add 'tools'")
     if choice.mode == "none" or not allowed:
         return None
     definitions = tuple(map(_for_template, allowed))
@@ -138,13 +138,13 @@ def call_json(call: ToolCall, response_id: str, answer: int, number: int) -> dic
     Args:
         call: a complete call.
         response_id: the id of the response.
-        answer: index of the answer in it.
-        number: index of the call in the answer.
+        answer: index of the response in it.
+        number: index of the call in the response.
     """
     call_id = digest_hex(f"{response_id} {answer} {number}".encode(), length_bytes=12)
     return {"id": f"call_{call_id}", "type": "function", "function": function_json(call)}
 
 
 def function_json(call: ToolCall) -> dict[str, Any]:
-    """The old form, `function_call` in a message."""
+    """The legacy form, `function_call` in a message."""
     return {"name": call.name, "arguments": call.arguments}

@@ -1,4 +1,4 @@
-"""What an endpoint accepts and answers, for the OpenAPI document. `openapi` finds the rest in its route and docstring."""
+"""The request and response types of an endpoint, for the OpenAPI document. The rest comes from its route and docstring."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Description:
     media_types: tuple[str, ...] = (JSON,)
     """Media types of a successful response. `answer` describes only the JSON."""
     others: Mapping[int, Any] = field(default_factory=dict[int, Any])
-    """The JSON of responses with another status that are not errors in the protocol's form."""
+    """The JSON of responses with another status that are not errors in the protocol's format."""
 
 
 def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:

@@ -1,6 +1,6 @@
-"""The JSON of whole generated answers, as types for their description. Tests compare them with real answers.
+"""Bodies of non-streamed responses, as types for the OpenAPI document. Tests compare them with real responses.
 
-They have the fields that every answer has, and the most useful others. The protocols' own documentation has all.
+They have the fields that every response has, and the most useful others. The protocols' own documentation has all.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ In bodies, `null` means that a field is not given. Every GET route answers HEAD,
 _TAGS: Mapping[str, str] = {
     **{protocol.name: protocol.about for protocol in reversed(PROTOCOLS)},
     "mesh": "Models, instances and nodes.",
-    "page": "The page for people.",
+    "page": "The web UI.",
 }
 
 
@@ -129,7 +129,7 @@ def _tag(path: str) -> str:
 
 
 class DescribingApi:
-    """Makes the description at the first request, in a thread, because it takes a tenth of a second."""
+    """Builds the OpenAPI document at the first request, in a thread, because it takes a tenth of a second."""
 
     def __init__(self, *, needs_key: bool) -> None:
         self._needs_key = needs_key
@@ -140,7 +140,7 @@ class DescribingApi:
         return [Route("/openapi.json", self._describe)]
 
     async def _describe(self, request: Request) -> Response:
-        """This description of the API."""
+        """The OpenAPI document of this API."""
         async with self._making:
             if not self._document:
                 routes = [route for route in request.app.routes if isinstance(route, Route)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
 from functools import cache
 from typing import Any
@@ -29,9 +30,9 @@ class Schemas:
 
         Args:
             kind: anything that pydantic can validate.
-            module: stands before the names of classes, because several protocols have a `ChatBody`.
+            module: determines the prefix of class names, because several protocols have a `ChatBody`.
         """
-        prefix = f"{module.rpartition('.')[2]}."
+        prefix = re.sub(r"^meshinfer\.api\.(admin\.)?", "", module).replace(".", "_") + "."
         schema = TypeAdapter(kind).json_schema(
             ref_template=f"{REFERENCE}{prefix}{{model}}", schema_generator=_WithDocstrings
         )
@@ -60,7 +61,7 @@ class _WithDocstrings(GenerateJsonSchema):
 
 
 def _docstrings(model: type[Any]) -> dict[str, str]:
-    """The strings that stand below fields, by field."""
+    """The docstrings of a class's fields, by field."""
     found: dict[str, str] = {}
     for base in reversed(model.__mro__):
         if issubclass(base, BaseModel) and base is not BaseModel:
@@ -70,7 +71,7 @@ def _docstrings(model: type[Any]) -> dict[str, str]:
 
 @cache
 def _docstrings_in(module: str) -> dict[str, dict[str, str]]:
-    """The same for each class of a module."""
+    """The field docstrings of each class in a module."""
     classes = [
         node for node in ast.parse(inspect.getsource(sys.modules[module])).body if isinstance(node, ast.ClassDef)
     ]

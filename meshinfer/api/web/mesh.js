@@ -10,7 +10,7 @@ import { Problem } from "./problem.js";
 import { Warnings } from "./warnings.js";
 
 const AWAY = {
-  suspect: ["busy", "does not answer right now"],
+  suspect: ["busy", "is not responding"],
   distant: ["busy", "only other nodes reach it"],
   dead: ["bad", "lost"],
   left: ["", "left"],

@@ -1,4 +1,4 @@
-"""The agent to measure through: the one that the options name, else one that is started for as long as it takes."""
+"""The agent to benchmark: the one that the options name, or a temporary one."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 DEFAULT_POINTS = (Point(512, 128),)
 MAX_CONCURRENCY = 64
-"""An agent's limit of requests at once."""
+"""An agent's limit of concurrent requests."""
 _COUNTS = "COUNT[,COUNT…]"
 
 
@@ -40,7 +40,7 @@ def bench(
     ] = None,
     prompt: Annotated[
         str | None,
-        typer.Option("--prompt", "-p", metavar=_COUNTS, show_default="512", help="Tokens of the prompt."),
+        typer.Option("--prompt", "-p", metavar=_COUNTS, show_default="512", help="Prompt length, in tokens."),
     ] = None,
     output: Annotated[
         str | None,
@@ -48,7 +48,7 @@ def bench(
     ] = None,
     concurrency: Annotated[
         str | None,
-        typer.Option("--concurrency", "-c", metavar=_COUNTS, show_default="1", help="Requests at the same time."),
+        typer.Option("--concurrency", "-c", metavar=_COUNTS, show_default="1", help="Number of concurrent requests."),
     ] = None,
     repeats: Annotated[
         int, typer.Option("--repeats", "-r", min=1, max=1000, help="Runs of each combination, after a warm-up.")
@@ -63,26 +63,28 @@ def bench(
     ] = None,
     compare: Annotated[
         tuple[str, str] | None,
-        typer.Option("--compare", metavar="A B", help="Two saved runs, or two placements, which take turns."),
+        typer.Option(
+            "--compare", metavar="A B", help="Two saved runs, or two placements, which are measured alternately."
+        ),
     ] = None,
     save: Annotated[
-        Path | None, typer.Option("--save", metavar="FILE", dir_okay=False, help="Write the result as JSON, too.")
+        Path | None, typer.Option("--save", metavar="FILE", dir_okay=False, help="Also save the result as JSON.")
     ] = None,
     plot: Annotated[
-        Path | None, typer.Option("--plot", metavar="FILE.svg", dir_okay=False, help="Draw the result.")
+        Path | None, typer.Option("--plot", metavar="FILE.svg", dir_okay=False, help="Plot the result.")
     ] = None,
     seed: Annotated[
         int | None,
-        typer.Option("--seed", min=0, show_default="random", help="The same seed makes the same prompts."),
+        typer.Option("--seed", min=0, show_default="random", help="The same seed gives the same prompts."),
     ] = None,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Measure how fast a model answers, and compare that with the prediction.
+    """Measure a model's prefill and decode speed, and compare it with the prediction.
 
-    Prompts and answers have exactly the lengths asked for. With several counts, all combinations are measured. If no agent runs,
+    Prompts and responses have exactly the lengths asked for. With several counts, all combinations are measured. If no agent runs,
     one is started for the measurement, on this machine alone.
     """
     points = _points(prompt, output, concurrency)

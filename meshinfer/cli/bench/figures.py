@@ -1,4 +1,4 @@
-"""From the times of tokens to figures, and from repeated runs to a median and its spread. Pure.
+"""Computes metrics from token times, and the median and spread of repeated runs. Pure.
 
 Requests of one run start together. On one time line, with two of them:
 
@@ -38,7 +38,7 @@ METRICS = (
     Metric("itl_p99_seconds", "between tokens, p99", in_seconds=True),
 )
 Figures = Mapping[str, float]
-"""Values by the metric's name. Some may be missing: an answer of one token has no time between tokens."""
+"""Values by the metric's name. Some may be missing: a response of one token has no time between tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ def figures_of(answers: Sequence[MeasuredAnswer]) -> Figures:
         "ttft_seconds": statistics.median(answer.token_seconds[0] for answer in answers),
     }
     if gaps:
-        # The very first token ends a prompt, not a step between tokens.
+        # The first token ends the prefill and is not a decode step.
         figures["generated_tokens_per_second"] = _rate(tokens - 1, last - min(firsts))
         for percent in (50, 90, 99):
             figures[f"itl_p{percent}_seconds"] = percentile(gaps, percent / 100)

@@ -1,7 +1,7 @@
 """Warm-up, repeated runs, predictions and peak memory of one placement, or of two in turn.
 
 Every round runs each point once. So what changes slowly (a laptop that gets warm, another program) affects all points
-alike. Two placements take turns as A B, B A, A B, …: each comes first as often as the other, and two neighbouring
+alike. Two placements alternate as A B, B A, A B, …: each comes first as often as the other, and two neighbouring
 visits to the same placement need no loading in between.
 """
 
@@ -26,7 +26,7 @@ from meshinfer.cli.bench.requests import ask_at_once
 from meshinfer.cli.bench.sides import Placement
 
 WARM_UP_TOKENS = 8
-"""Number of tokens in a warm-up answer: enough to compile kernels and to allocate buffers."""
+"""Number of tokens in a warm-up response: enough to compile kernels and to allocate buffers."""
 OWN_CARD_SECONDS = 2.5
 OTHER_CARDS_SECONDS = 6.5
 """Maximum age of the memory figures that an agent shows: its own, and those of other nodes."""
@@ -111,7 +111,7 @@ class Measurement:
         return answers
 
     def _memory(self, instance: Any, grown_at: float) -> tuple[NodeMemory, ...]:
-        """Peak memory of each node. Memory grew last at `grown_at`: waits until the asked agent has heard of that."""
+        """Peak memory of each node. Memory grew last at `grown_at`: waits until the queried agent has figures from after that."""
         agent = self.bench.agent
         nodes = get(agent.url, agent.api_key, "/topology")["nodes"]
         here = get(agent.url, agent.api_key, "/node_id")

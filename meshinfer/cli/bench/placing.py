@@ -1,7 +1,7 @@
 """Loads the placement to measure, and restores the previous placements afterwards.
 
 The mesh sends a request to any instance of its model with enough context. So the measured placement has to be the only
-one: it replaces the others for that time, unless they are answering requests.
+one: it replaces the others for that time, unless they are serving requests.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Workbench:
         """The only instance of the model, ready: as `placement` says, or any that meets `need`.
 
         Raises:
-            Refused: another instance has to be replaced, and is answering requests.
+            Refused: another instance has to be replaced, and is serving requests.
             MeshinferError: it cannot be placed, and what runs stays; or it cannot be loaded.
         """
         running = [each for each in self._instances() if each["state"] != "broken"]
@@ -98,19 +98,19 @@ class Workbench:
                 wish = {"placement": placement, "replace": index == 0}
                 post(self.agent.url, self.agent.api_key, "/instance", wish)
         except MeshinferError as error:
-            err.print(f"The mesh is not as it was before: {error}", style="yellow", soft_wrap=True)
+            err.print(f"Could not restore the previous placements: {error}", style="yellow", soft_wrap=True)
 
     def _instances(self) -> list[Any]:
         found = get(self.agent.url, self.agent.api_key, "/instance")["instances"]
         return [each for each in found if each["model_id"] == self.model]
 
     def _wait_unused(self) -> None:
-        """Raise Refused if the model answers requests for longer than a node's report can be out of date."""
+        """Raise Refused if the model serves requests for longer than a node's report can be out of date."""
         deadline = time.monotonic() + REPORT_SECONDS
         while answers := sum(each["seats"][0].get("sessions", 0) for each in self._instances()):
             if time.monotonic() > deadline:
                 raise Refused(
-                    f"{self.model} has to be placed differently for this measurement, and answers {answers} requests now",
+                    f"{self.model} has to be placed differently for this measurement, but is serving {answers} requests",
                     do="try again when they have ended",
                 )
             time.sleep(_LOOK_SECONDS)

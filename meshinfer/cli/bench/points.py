@@ -10,7 +10,7 @@ from meshinfer.base.errors import BadInput
 
 MAX_TOKENS = 2**22
 MAX_POINTS = 1000
-"""More would take days, so they are a typing error."""
+"""More combinations would take days, so they are probably a typo."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -36,7 +36,7 @@ def parse_counts(text: str, most: int = MAX_TOKENS) -> tuple[int, ...]:
     """Counts in `text`, such as `512` or `128,512,2048`; each once, in the order given.
 
     Raises:
-        BadInput: something else than whole numbers from 1 to `most`.
+        BadInput: a value is not an integer from 1 to `most`.
     """
     counts: list[int] = []
     for part in text.split(","):

@@ -1,4 +1,4 @@
-"""What the planner predicts for a placement that runs, as the figures that are measured."""
+"""The planner's prediction for a running placement, in the benchmark's metrics."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _seats(placement: Placement) -> list[tuple[Any, ...]]:
 
 
 def figures_of(prediction: dict[str, Any], point: Point) -> dict[str, float]:
-    """A planner's prediction in the metrics of a run. When several prompts are read at once, no time to the first token
+    """A planner's prediction in the metrics of a run. With concurrent prefills, no time to first token
     is predicted.
     """
     if point.concurrency > 1:

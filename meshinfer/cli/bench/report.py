@@ -87,7 +87,7 @@ def from_json(value: Any, named: str) -> Report:
         return msgspec.convert(value, Report)
     except msgspec.ValidationError as error:
         raise BadInput(
-            f"{named} is not a whole saved run: {error}", expected="what `meshinfer bench --save FILE` wrote"
+            f"{named} is not a valid saved run: {error}", expected="what `meshinfer bench --save FILE` wrote"
         ) from error
 
 

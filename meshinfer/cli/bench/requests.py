@@ -30,7 +30,7 @@ def check_version(url: str, api_key: str) -> None:
 
     try:
         with http_client(url, api_key) as client:
-            response = client.post(PATH, json={})  # refused for what is missing, where there is such a path
+            response = client.post(PATH, json={})  # an existing endpoint rejects this empty request
     except httpx.HTTPError as error:
         raise explain(error, url) from error
     if response.status_code in {404, 405}:
@@ -44,7 +44,7 @@ def check_version(url: str, api_key: str) -> None:
 
 
 def ask_at_once(url: str, api_key: str, model: str, point: Point, seeds: Sequence[int]) -> list[MeasuredAnswer]:
-    """The answers of one run: a request for each seed, which also makes its prompt.
+    """The responses of one run: a request for each seed, which also makes its prompt.
 
     Raises:
         MeshinferError: a request failed; the others are cancelled.
@@ -101,14 +101,14 @@ async def _ask(client: httpx.AsyncClient, url: str, model: str, point: Point, se
     if "error" in event:
         raise error_of(event, response.status_code)
     if "token_seconds" not in event:
-        raise PeerLost("an answer broke off", do="`meshinfer status` shows who is left; then measure again")
+        raise PeerLost("a response was cut off", do="`meshinfer status` shows the remaining nodes; then measure again")
     return _answer(event, point)
 
 
 def _answer(event: dict[str, Any], point: Point) -> MeasuredAnswer:
     lengths = (event["prompt_tokens"], len(event["token_seconds"]))
     if lengths != (point.prompt_tokens, point.output_tokens):
-        raise ProtocolError(f"the answer has {lengths[0]} + {lengths[1]} tokens", expected=point.label)
+        raise ProtocolError(f"the response has {lengths[0]} + {lengths[1]} tokens", expected=point.label)
     return MeasuredAnswer(
         event["prompt_tokens"], event["started_at_seconds"], tuple(event["token_seconds"]), tuple(event["node_ids"])
     )

@@ -1,4 +1,4 @@
-"""What a person means by a side of `--compare`, or by `--placement`: a saved run, a saved placement, or a candidate's id."""
+"""Parses the arguments of `--compare` and `--placement`: a saved run, a saved placement, or a placement id."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def read_side(text: str) -> Report | Placement | str:
     if is_placement_id(text):
         return text
     raise BadInput(
-        f"{text!r} is no file and no placement id",
+        f"{text!r} is neither a file nor a placement id",
         expected="a run saved with `--save`, a file from `meshinfer plan --json`, or an id from `meshinfer plan`",
     )
 
@@ -54,7 +54,7 @@ def _placement_in(value: Any, named: str) -> Placement:
         if isinstance(placement, dict) and {"model_id", "seats", "context_tokens", "concurrency"} <= placement.keys():
             return placement
     raise BadInput(
-        f"{named} has no placement and no saved run",
+        f"{named} contains neither a placement nor a saved run",
         expected="a run saved with `meshinfer bench --save`, or a file from `meshinfer plan --json`",
     )
 

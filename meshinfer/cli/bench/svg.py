@@ -64,7 +64,7 @@ def _panel(metric: Metric, reports: Sequence[Report], points: Sequence[Point], t
     ]
     yield _text(LEFT, top + 12, metric.label, "t")
     if not measured:
-        yield _text(LEFT, top + 40, "not measured: answers of one token", "s")
+        yield _text(LEFT, top + 40, "not measured: responses of one token", "s")
         return
     step = _step(max(max(summary.highest, expected or 0.0) for _, _, summary, expected in measured))
     ceiling = step * math.ceil(

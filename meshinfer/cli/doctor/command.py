@@ -38,7 +38,7 @@ def doctor(
         ),
     ] = False,
 ) -> None:
-    """Say what is wrong on this machine and in the mesh, and what to do. Exit code 1 if something does not work."""
+    """Diagnose problems on this machine and in the mesh, and suggest fixes. Exit code 1 if something does not work."""
     if self_test:
         _self_test(home_or_default(home), api_key, as_json)
         return
@@ -88,14 +88,14 @@ def _checks(
     settings, unreadable = machine.settings(place)
     yield "comparing versions", one(machine.versions)
     yield "reading the settings", lambda: unreadable
-    yield "looking at disk and memory", one(partial(machine.disk, place, settings.models_dir))
-    yield "looking at disk and memory", one(machine.memory)
-    yield "looking at the battery", one(machine.power)
-    yield "looking at the battery", one(partial(sleep, settings.stay_awake))
-    yield "looking at the network", one(machine.wsl)
+    yield "checking disk and memory", one(partial(machine.disk, place, settings.models_dir))
+    yield "checking disk and memory", one(machine.memory)
+    yield "checking the battery", one(machine.power)
+    yield "checking the battery", one(partial(sleep, settings.stay_awake))
+    yield "checking the network", one(machine.wsl)
     yield "starting the engine; the first time this takes half a minute", partial(machine.devices, place)
-    yield "asking the hub", machine.hub
-    yield "asking the agent", lambda: _mesh(place, api, home, api_key)
+    yield "contacting the hub", machine.hub
+    yield "querying the agent", lambda: _mesh(place, api, home, api_key)
 
 
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
@@ -141,7 +141,7 @@ def first_event(url: str, api_key: str) -> Any:
         raise explain(error, url) from error
     except ValueError as error:
         raise ProtocolError(f"{url} sent an event that is not JSON", do="check --api") from error
-    raise ProtocolError(f"{url} does not say how the mesh is", expected="a meshinfer agent", do="check --api")
+    raise ProtocolError(f"{url} did not report the state of the mesh", expected="a meshinfer agent", do="check --api")
 
 
 def _show(found: list[Finding], home: Path | None) -> None:

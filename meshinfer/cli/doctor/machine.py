@@ -36,7 +36,7 @@ from meshinfer.system.power import battery, inhibitors
 from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
 
 LITTLE_DISK_BYTES = 5 * GIB
-"""A model of 8 billion weights with 4 bits each has 4.5 GiB."""
+"""A model of 8 billion parameters at 4 bits takes 4.5 GiB."""
 LITTLE_MEMORY_BYTES = GIB
 HUB_SECONDS = 10.0
 CLOCK_SECONDS = 60.0
@@ -98,11 +98,11 @@ def disk(home: Path, models_dir: Path | None = None) -> Finding:
 
 
 def memory() -> Finding:
-    """The main memory that is available now. `devices` tells that of a GPU."""
+    """The main memory that is available now. `devices` reports GPU memory."""
     free = available_bytes()
     text = f"{format_bytes(free)} of {format_bytes(total_bytes())} available"
     if free < LITTLE_MEMORY_BYTES:
-        return Finding("memory", text, "end other programs: even a small model needs 1 GiB", "notice")
+        return Finding("memory", text, "close other programs: even a small model needs 1 GiB", "notice")
     return Finding("memory", text)
 
 
@@ -116,12 +116,12 @@ def power() -> Finding | None:
 
 
 def engine(home: Path) -> Finding:
-    """What computes here. The first time this compiles the CPU kernels, as `up` does."""
+    """The compute device. The first call compiles the CPU kernels, as `up` does."""
     return devices(home)[0]
 
 
 def devices(home: Path) -> list[Finding]:
-    """What computes here, then this machine's other GPUs, each with the reason if it is not used."""
+    """The compute device, then this machine's other GPUs, each with the reason if it is not used."""
     from meshinfer.serving.machine.facts import EngineFacts, engine_facts  # noqa: PLC0415 - takes a second
     from meshinfer.serving.machine.gpu_nodes import take_device  # noqa: PLC0415
 
@@ -195,7 +195,7 @@ def hub() -> list[Finding]:
 
 
 def clock(headers: Mapping[str, str], now: float) -> list[Finding]:
-    """Compares `now` with the time in an answer's headers. Empty if there is none."""
+    """Compares `now` with the time in a response's headers. Empty if there is none."""
     try:
         ahead = now - parsedate_to_datetime(headers.get("Date", "")).timestamp()
     except (ValueError, TypeError):
@@ -208,7 +208,7 @@ def clock(headers: Mapping[str, str], now: float) -> list[Finding]:
 
 
 def sleep(stay_awake: bool = True) -> Finding | None:
-    """None if the system does not tell. `stay_awake` is the setting."""
+    """Whether the machine's sleep settings can interrupt the mesh; None if they are unknown. `stay_awake` is the setting."""
     if is_macos():
         minutes = minutes_of_macos(_answer("pmset", "-g"))
         tool, do = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
@@ -222,12 +222,12 @@ def sleep(stay_awake: bool = True) -> Finding | None:
         return Finding("sleep", "this machine stays awake while it is plugged in")
     text = f"this machine falls asleep after {minutes} min without input"
     if all(command[0] != tool for command in inhibitors()):
-        return Finding("sleep", f"{text}, even during an answer", f"{do} while others need this machine", "notice")
+        return Finding("sleep", f"{text}, even during a response", f"{do} while others need this machine", "notice")
     if not stay_awake:
-        do = "`meshinfer config set stay_awake true` keeps it awake during answers"
-        return Finding("sleep", f"{text}, even during an answer", do, "notice")
-    do = f"if others need this machine between answers too, {do}"
-    return Finding("sleep", f"{text}, but not during an answer while its lid is open", do, "notice")
+        do = "`meshinfer config set stay_awake true` keeps it awake during responses"
+        return Finding("sleep", f"{text}, even during a response", do, "notice")
+    do = f"if others need this machine between responses too, {do}"
+    return Finding("sleep", f"{text}, but not during a response while its lid is open", do, "notice")
 
 
 def minutes_of_macos(answer: str) -> int | None:

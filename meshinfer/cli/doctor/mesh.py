@@ -12,7 +12,7 @@ from meshinfer.mesh.lan_access import REFUSED
 from meshinfer.serving.reachability import ALLOW_RUNNERS
 
 _AWAY = {
-    "suspect": "does not answer right now",
+    "suspect": "is not responding",
     "distant": "is reached only by other nodes",
     "dead": "is lost",
 }
@@ -35,14 +35,14 @@ def findings(state: Mapping[str, Any], installed: str, tunnels: Iterable[str] = 
             name = member["name"] or name_of(node_id, nodes)
             ago = format_wait(max(0.0, now - member["since"]))
             text = f"{name} {_AWAY[member['state']]}, since {ago}: {member['cause']}"
-            found.append(Finding("node", text, "see whether it is awake and in this network", "notice"))
+            found.append(Finding("node", text, "check that it is awake and in this network", "notice"))
     for link in sections["links"].values():
         if link["blocked"]:
             source, target = name_of(link["source"], nodes), name_of(link["target"], nodes)
             found.append(Finding("firewall", f"{source} reaches {target}, but not its runners", ALLOW_RUNNERS, "bad"))
     found += [_warning(node) for node in nodes.values() if node.get("warning")]
     found += _models(sections)
-    # Problems that the cards show are told above. The others are known only from what the agent said.
+    # Problems that the cards show are reported above. The others are known only from the agent's warnings.
     known = " ".join(one.text for one in found)
     for warning in sections["warnings"].values():
         is_on_cards = ALLOW_RUNNERS in warning["text"] or warning["text"].startswith(REFUSED)

@@ -1,4 +1,4 @@
-"""`meshinfer share`: gives meshinfer to a laptop without internet.
+"""`meshinfer share`: installs meshinfer on a laptop without internet.
 
 | file | content |
 |---|---|

@@ -80,7 +80,7 @@ class _Handler(SimpleHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-        """Say nothing about files that were sent."""
+        """Do not log requests."""
 
 
 def _safe(url: str) -> str:

@@ -1,4 +1,4 @@
-"""Grammars for answers: JSON schemas, regular expressions and Lark grammars, in the form of llguidance.
+"""Compiles JSON schemas, regular expressions and Lark grammars for structured output, in llguidance's format.
 
 An agent compiles a grammar before anything is placed, so that its client learns at once what is wrong with it. The last
 stage compiles it again with the model's vocabulary (`process.py`).
@@ -43,24 +43,24 @@ JSON_OPTIONS: Mapping[str, Any] = {
 
 ANYTHING = r"/(.|\n)*/"
 _MEANINGFUL = re.compile(r"[\\.+*?()|\[\]{}^$/\n]")
-"""Characters that are not themselves between the slashes of a regular expression."""
+"""Characters that must be escaped between the slashes of a regular expression."""
 
 
 def limits() -> LLParserLimits:
-    """The effort that a grammar may take. Everything else has llguidance's limits, which allow 20 ms for a token."""
+    """The compute budget of a grammar. Everything else has llguidance's limits, which allow 20 ms per token."""
     from llguidance import LLParserLimits  # noqa: PLC0415 - see above
 
     return LLParserLimits(max_lexer_states=MAX_LEXER_STATES, verbose_errors=False)
 
 
 def grammar_of(kind: GrammarKind, source: str, *, is_strict: bool = False) -> str:
-    """The grammar of an answer that matches `source`. Blocks for up to half a second: call it in a thread.
+    """The grammar of a completion that matches `source`. Blocks for up to half a second: call it in a thread.
 
     Args:
         kind: what `source` is.
         source: a JSON schema as text, a regular expression, or a grammar in llguidance's variant of Lark or in the GBNF of
             llama.cpp.
-        is_strict: refuse schemas with keywords that no grammar can express, such as `uniqueItems`. Otherwise these
+        is_strict: reject schemas with keywords that no grammar can express, such as `uniqueItems`. Otherwise these
             keywords are ignored.
 
     Raises:
@@ -88,7 +88,7 @@ def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
 
     if kind in ("json_object", "json_schema"):
         schema = closed(parse_schema(source)) if kind == "json_schema" else {"type": "object"}
-        # Not by llguidance's function for it, which holds the interpreter lock for 50 ms with a schema of 100 kB.
+        # Not with llguidance's own function, which holds the GIL for 50 ms with a schema of 100 kB.
         grammar = json.dumps({"grammars": [{"json_schema": {**schema, "x-guidance": JSON_OPTIONS}}]})
     elif kind == "regex":
         grammar = LLMatcher.grammar_from_regex(source)
@@ -101,8 +101,8 @@ def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
     ignored = [text for text in matcher.get_grammar_warnings() if text.startswith("Unimplemented keys")]
     if is_strict and ignored:
         raise BadInput(
-            f"the JSON schema has keywords that an answer cannot be held to: {'; '.join(ignored)[:500]}",
-            do="leave them out, or do not ask for strict output",
+            f"the JSON schema has keywords that cannot be enforced: {'; '.join(ignored)[:500]}",
+            do="remove them, or turn off strict output",
         )
     return grammar
 

@@ -1,6 +1,6 @@
 """Prepares JSON schemas for the compiler of grammars. Pure.
 
-`grammar_process` then holds answers to the grammar.
+`process.py` then constrains completions to the grammar.
 """
 
 from __future__ import annotations

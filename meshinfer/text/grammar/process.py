@@ -1,10 +1,10 @@
 """The process that follows the grammars of a runner's sessions: `python -m meshinfer.runner grammar …`.
 
-For each session it knows where the answer stands in its grammar, and tells which tokens may follow. The state depends only
-on the tokens, so an answer that continues on another node stays valid there.
+For each session it tracks the completion's state in the grammar, and computes which tokens may follow. The state depends only
+on the tokens, so a completion stays valid after a failover.
 
-Grammars are compiled on a thread of their own: a large one takes 0.2 s, and other answers must go on. llguidance does not
-hold Python's interpreter lock meanwhile.
+Grammars are compiled on a separate thread: a large one takes 0.2 s, and other sessions must continue. llguidance does not
+hold the GIL meanwhile.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 IDLE_SECONDS = 3 * 3600.0
 """Without grammars the process ends after this time, which frees 100 MB and more. The next grammar starts it again, and that
-answer begins 1 to 2 s later."""
+completion begins 1 to 2 s later."""
 
 
 class _GrammarTokenizer:
@@ -38,7 +38,7 @@ class _GrammarTokenizer:
 
     bos_token_id = None
     eos_token_id = None
-    """llguidance then adds a token of its own. The tokens that end an answer may also occur in a grammar, as `<|call|>`."""
+    """llguidance then adds a token of its own. The tokens that end a completion may also occur in a grammar, as `<|call|>`."""
 
     def __init__(self, model: TextModel, size: int) -> None:
         self._encode = model.encode_answer
@@ -64,7 +64,7 @@ def vocabulary_of(model: TextModel, size: int) -> LLTokenizer:
 
 
 class GrammarFollower:
-    """Answers the runner's orders. `send` may be called on another thread."""
+    """Handles the runner's requests. `send` may be called on another thread."""
 
     def __init__(self, vocabulary: LLTokenizer, connection: MessageSocket) -> None:
         self._vocabulary = vocabulary
@@ -111,7 +111,7 @@ class GrammarFollower:
 
 
 class _Answer:
-    """One answer and its place in the grammar."""
+    """One completion and its state in the grammar."""
 
     def __init__(self, vocabulary: LLTokenizer, order: Follow) -> None:
         self._number = order.number
@@ -137,7 +137,7 @@ class _Answer:
                 if token_id < self._end:
                     bits[token_id // 8] |= 1 << token_id % 8
         if not any(bits):
-            return Unfit(self._number, "no token of the model continues the answer in this grammar")
+            return Unfit(self._number, "no token of the model can continue the response in this grammar")
         return Allowed(self._number, self._index, bytes(bits))
 
 

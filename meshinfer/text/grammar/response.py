@@ -1,9 +1,9 @@
-"""The grammar of a whole answer: what its client asked for, and around it what the model writes for itself.
+"""The grammar of a whole completion: the requested format, and the model's reasoning and markers around it.
 
-    [reasoning]  the format or function calls
+    [reasoning]  the format or tool calls
 
-Reasoning is free text. The special tokens that end an answer are not part of the grammar: the last stage allows them where
-the answer is complete.
+Reasoning is free text. The special tokens that end a completion are not part of the grammar: the last stage allows them where
+the completion is complete.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.grammar import call_rules
 
 _CHANNEL = "<|channel|>"
-"""A token of gpt-oss. Other models that answer in several messages name their recipients instead (`harmony`)."""
+"""A token of gpt-oss. Other models that respond in several messages name their recipients instead (`harmony`)."""
 
 
 def answer_grammar(
@@ -28,13 +28,13 @@ def answer_grammar(
     tools: Sequence[Mapping[str, Any]] = (),
     parallel_calls: bool = True,
 ) -> str:
-    """A grammar for the answer to a conversation.
+    """A grammar for the completion to a conversation.
 
     Args:
-        model: writes the answer.
+        model: writes the completion.
         prompt_ids: the conversation, which may end inside reasoning.
-        text: the grammar of the text for the reader (`grammar.grammar_of`). Empty: the answer must be calls.
-        tools: the functions of which the answer may be calls.
+        text: the grammar of the visible text (`compiler.grammar_of`). Empty: the completion must be calls.
+        tools: the functions of which the completion may be calls.
         parallel_calls: allow several calls.
     """
     lark = Lark(model.special_ids)
@@ -54,7 +54,7 @@ def answer_grammar(
 
 
 def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str]) -> str:
-    """An expression for reasoning before the answer; adds the rules that it needs."""
+    """An expression for reasoning before the completion; adds the rules that it needs."""
     if model.answers_in_channels:
         if _CHANNEL in model.special_ids:
             begin, end = "<|channel|>analysis<|message|>", "<|end|><|start|>assistant"
@@ -70,7 +70,7 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
 
 
 def _before_text(model: TextSide, lark: Lark) -> str:
-    """The header of the message for the reader, if the model writes one."""
+    """The header of the visible message, if the model writes one."""
     if not model.answers_in_channels:
         return ""
     return lark.literal("<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>")

@@ -1,4 +1,4 @@
-"""How models write function calls. Pure.
+"""How models write tool calls. Pure.
 
 Each family has a form of its own, which mlx-lm's parser of the same name reads:
 
@@ -39,7 +39,7 @@ class CallFormat:
     start: str
     """The marker with which calls begin."""
     end: str
-    """The marker with which they end; empty if they last until the answer ends."""
+    """The marker with which they end; empty if they last until the completion ends."""
     before_name: str
     after_name: str
     after_arguments: str
@@ -52,10 +52,10 @@ class CallFormat:
     parameters: ParameterForm | None = None
     """None: the arguments are one JSON object."""
     is_first: bool = False
-    """Only an answer that begins with `start` is a call, because `start` is an ordinary text."""
+    """Only a completion that begins with `start` is a call, because `start` is an ordinary text."""
 
     def write(self, calls: Iterable[tuple[str, Mapping[str, Any]]]) -> str:
-        """The text of an answer with these calls, each with a name and arguments."""
+        """The text of a completion with these calls, each with a name and arguments."""
         return self.opening + self.between.join(self._one(name, arguments) for name, arguments in calls) + self.closing
 
     def _one(self, name: str, arguments: Mapping[str, Any]) -> str:
@@ -243,7 +243,7 @@ _FORMATS: Mapping[str, CallFormat] = {
 
 
 def format_for(parser: str, template: str) -> CallFormat | None:
-    """The format that mlx-lm's `parser` reads, in the form that the chat template `template` uses.
+    """The format that mlx-lm's `parser` reads, in the format that the chat template `template` uses.
 
     None for a parser that this version of meshinfer does not know.
     """

@@ -1,4 +1,4 @@
-"""The grammar of an answer that must call functions, in the form in which its model writes calls.
+"""The grammar of a completion that must call functions, in the form in which its model writes calls.
 
 It follows the fields of `CallFormat`. Arguments match the function's parameters, or are any JSON object if their schema
 cannot be compiled: only few clients ask for strict tools, and many have schemas of unknown origin.
@@ -16,7 +16,7 @@ from meshinfer.text.grammar.json_schema import closed
 from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
 
 MOST_CALLS = 32
-"""Maximum number of calls in one answer. Small models repeat a call until their last token if they may."""
+"""Maximum number of calls in one completion. Small models repeat a call until their last token otherwise."""
 _ANY_OBJECT: Mapping[str, Any] = {"type": "object"}
 _OTHER_TYPES = ("number", "boolean", "null", "array", "object")
 
@@ -26,7 +26,7 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
 
     Args:
         form: how the model writes calls.
-        tools: the functions, in OpenAI's form.
+        tools: the functions, in OpenAI's format.
         lark: knows the model's special tokens.
         parallel: allow several calls.
     """

@@ -1,4 +1,4 @@
-"""How models write function calls if mlx-lm has no parser for them, and parsers for these forms. Pure."""
+"""How models write tool calls if mlx-lm has no parser for them, and parsers for these forms. Pure."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def _bare_json(text: str, tools: Any) -> list[Any]:
     calls = _json_objects(f"{_LLAMA.start}{text}{_LLAMA.end}", tools)
     names = {tool["function"]["name"] for tool in tools}
     if not all(call.get("name") in names and ("parameters" in call or "arguments" in call) for call in calls):
-        raise ValueError("an answer in JSON")
+        raise ValueError("a response in JSON")
     return calls
 
 

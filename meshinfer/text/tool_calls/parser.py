@@ -1,4 +1,4 @@
-"""Reads function calls from the text between a model's markers, with mlx-lm's parsers. Pure."""
+"""Reads tool calls from the text between a model's markers, with mlx-lm's parsers. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.text.tool_calls.own_formats import OWN_PARSERS
 
 Definitions = Sequence[Mapping[str, Any]]
-"""The functions of a request in OpenAI's form."""
+"""The functions of a request in OpenAI's format."""
 
 
 _CALL_ID = re.compile(r"\[CALL_ID\][^\[]*")
@@ -26,7 +26,7 @@ _MOST_NESTED = 8
 
 @dataclass(frozen=True, slots=True)
 class ToolCall:
-    """A function call that the model asks for."""
+    """A tool call that the model asks for."""
 
     name: str
     arguments: str

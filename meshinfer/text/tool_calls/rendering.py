@@ -1,6 +1,6 @@
-"""Shows functions, calls and their results to a model in the way that its chat template allows. Pure.
+"""Renders tools, tool calls and their results in the way that a model's chat template allows. Pure.
 
-Templates differ in what they know. A probe conversation finds out once, for each template:
+Templates differ in what they support. A probe conversation determines that once per template:
 
 | the template …              | what it gets                                                          |
 |-----------------------------|-----------------------------------------------------------------------|
@@ -122,7 +122,7 @@ _PROBE_TOOL: Mapping[str, Any] = {
 
 
 def _probe_call(name: str, value: str) -> Mapping[str, Any]:
-    # Mistral's templates want ids of nine characters, and `linked_calls` makes such.
+    # Mistral's templates want ids of nine characters, and `link_calls` generates.
     return {"id": f"{name}00", "type": "function", "function": {"name": name, "arguments": {"probe": value}}}
 
 
@@ -139,7 +139,7 @@ _PROBE: list[Message] = [
 
 
 def _rendered(template: Template, messages: list[Message]) -> str:
-    """The prompt for `messages`; empty if the template refuses them."""
+    """The prompt for `messages`; empty if the template rejects them."""
     try:
         return template.render(messages, tools=[_PROBE_TOOL])
     except BadInput:
@@ -147,7 +147,7 @@ def _rendered(template: Template, messages: list[Message]) -> str:
 
 
 def written_calls(template: Template) -> str:
-    """A conversation with calls, as the template writes it; empty if it refuses that."""
+    """A conversation with calls, as the template writes it; empty if it rejects that."""
     return _rendered(template, _PROBE)
 
 
@@ -249,12 +249,12 @@ class _Call:
 def link_calls(messages: Sequence[Message]) -> list[Message]:
     """The conversation with numbered calls. Their results follow in the same order, each with the name of its function.
 
-    The numbers are the same when the conversation goes on, so that what was computed for its beginning stays valid.
+    The numbers stay the same as the conversation grows, so that later turns hit the prefix cache.
     """
     out: list[Message] = []
     numbers = count(1)
     calls: list[_Call] = []
-    """Those of the last message that is not a result."""
+    """The calls of the last message that is not a result."""
     results: list[tuple[int, Message]] = []
     for message in messages:
         if message.get("role") == "tool":
@@ -274,7 +274,7 @@ def link_calls(messages: Sequence[Message]) -> list[Message]:
 
 
 def _place(result: Message, calls: Sequence[_Call]) -> int:
-    """The index of the call that `result` answers; the number of calls if there is none."""
+    """The index of the call that `result` belongs to; the number of calls if there is none."""
     given_id, name = result.get("tool_call_id"), result.get("name")
     for index, call in enumerate(calls):
         is_same = call.given_id == given_id if given_id else name in (None, call.name)

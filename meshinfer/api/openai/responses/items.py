@@ -1,8 +1,8 @@
 """Converts the input items of OpenAI's Responses to the messages that chat templates expect. Pure.
 
-One answer of a model is several items: its reasoning, its text, and each of its tool calls. Templates expect them in one
-message, so items of the assistant are joined until something else follows. What a model here cannot read is refused by
-name, except in the result of a tool, where the model is told what is missing: agents send it with every later request.
+One response of a model is several items: its reasoning, its text, and each of its tool calls. Templates expect them in one
+message, so items of the assistant are joined until something else follows. Unsupported content is rejected by
+name, except in a tool result, where a placeholder replaces it: agents resend results with every later request.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[
     """The conversation, beginning with the instructions if there are any.
 
     Raises:
-        BadParameter: an item is malformed, or a model here cannot read it.
+        BadParameter: an item is malformed, or unsupported.
     """
     turns: list[list[dict[str, Any]]] = [[{"role": "system", "content": instructions}]] if instructions else []
     for index, item in enumerate(items):
@@ -54,7 +54,7 @@ def template_messages(instructions: str | None, items: Sequence[Item]) -> tuple[
 
 
 def _continues(last: Item, message: Item) -> bool:
-    """Whether both belong to one answer, which has reasoning, then text, then calls."""
+    """Whether both belong to one response, which has reasoning, then text, then calls."""
     only_calls_follow = "tool_calls" in last or last["content"]
     return last["role"] == message["role"] == "assistant" and ("tool_calls" in message or not only_calls_follow)
 
@@ -90,7 +90,7 @@ def _message(item: Item, path: str) -> dict[str, Any]:
         case "function_call_output" | "custom_tool_call_output":
             text = _text(item.get("output"), f"{path}.output", separator="\n", in_result=True)
             if item.get("call_id") is None and item.get("name") is not None:
-                # News from the agent, such as a new goal, in the form of a result without a call.
+                # A notification from the client, such as a new goal, sent as a result without a call.
                 return {"role": "user", "content": f"{shown_name(item['name'], item.get('namespace'))}: {text}"}
             return {"role": "tool", "tool_call_id": text_field(item, "call_id", path), "content": text}
         case kind:
@@ -130,4 +130,4 @@ def _part_texts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[str
             yield f"[{kind}, which you cannot read]"
         else:
             what = f"'{where}' is of type {shown(kind)}"
-            raise UnsupportedParameter(where, what, expected="text", do="leave it out: models here read text")
+            raise UnsupportedParameter(where, what, expected="text", do="remove it: only text input is supported")

@@ -61,7 +61,7 @@ _REASONING = _Form(
     "response.reasoning_text",
     "content_index",
 )
-# Most clients show only the summary. None is made, so it is the reasoning itself.
+# Most clients show only the summary. No summary is generated, so it holds the reasoning itself.
 _SUMMARY = _Form(
     {"type": "reasoning"},
     "rs",
@@ -112,9 +112,9 @@ class ResponsesDialect:
         self._items: list[dict[str, Any]] = []
         """Complete items."""
         self._form: _Form | None = None
-        """That of the open item."""
+        """The kind of the open item."""
         self._text = ""
-        """That of the open item."""
+        """The text of the open item."""
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------

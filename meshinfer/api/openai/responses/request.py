@@ -1,4 +1,4 @@
-"""OpenAI's Responses: parses request bodies, and serves the responses that this node remembers.
+"""OpenAI's Responses: parses request bodies, and serves the responses that this node stores.
 
 New versions of OpenAI's clients and of Codex send new fields, so unknown fields are ignored, unless they look like a
 misspelling of a known one. Null means absent.
@@ -43,16 +43,16 @@ from meshinfer.api.validation import bad_parameter
 MAX_METADATA_BYTES = 16 * 1024
 """OpenAI allows 16 pairs of up to 576 characters. Each event about the whole response repeats them."""
 
-# Fields that would change the answer and are not supported, with the values that ask for what happens anyway.
+# Fields that would change the response and are not supported, with the values that ask for what happens anyway.
 _NOT_SERVED: Mapping[str, tuple[tuple[Any, ...], str]] = {
     "background": ((False,), "a response lives as long as its connection"),
     "conversation": ((), "nodes store no conversations: use 'previous_response_id' or send all items"),
     "prompt": ((), "nodes store no prompts"),
     "top_logprobs": ((0,), "log-probabilities are only given by /v1/chat/completions"),
-    "moderation": ((), "nothing here moderates texts"),
+    "moderation": ((), "moderation is not available"),
 }
 
-# Names of chat completions. OpenAI refuses them here, too.
+# Names of chat completions. OpenAI rejects them here, too.
 _FOREIGN: Mapping[str, str] = {
     "max_tokens": "max_output_tokens",
     "max_completion_tokens": "max_output_tokens",
@@ -126,13 +126,13 @@ class ResponsesApi:
         self._memory = memory or ResponseMemory()
 
     def routes(self) -> list[Route]:
-        """Those besides POST, which is answered like all requests that generate text."""
+        """The routes other than POST, which is handled like all generation requests."""
         path = "/v1/responses/{response_id}"
         return [Route(path, self._get), Route(path, self._delete, methods=["DELETE"])]
 
     @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS))
     def adapt(self, body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
-        """Answer a conversation, as in OpenAI's Responses API."""
+        """Generate a response, as in OpenAI's Responses API."""
         parsed = parse_responses(body)
         previous = self._memory.previous(parsed.previous_response_id) if parsed.previous_response_id else None
         given = items_of(parsed.input or [])
@@ -171,12 +171,12 @@ class ResponsesApi:
 
     @described(answer=OpenAiResponse)
     async def _get(self, request: Request) -> Response:
-        """A response that this node remembers."""
+        """A response that this node has stored."""
         response = self._memory.get(request.path_params["response_id"])
         return await json_made_in_thread(lambda: response)
 
     async def _delete(self, request: Request) -> Response:
-        """Forget a response."""
+        """Delete a stored response."""
         response_id = request.path_params["response_id"]
         self._memory.forget(response_id)
         return JSONResponse({"id": response_id, "object": "response", "deleted": True})

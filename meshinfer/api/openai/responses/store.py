@@ -1,6 +1,6 @@
-"""Responses that this node remembers, so that a client can refer to them instead of sending the conversation again. Pure.
+"""Stores responses in memory, so that a client can refer to them instead of resending the conversation. Pure.
 
-The oldest ones are forgotten first. None survives the end of the agent, and other nodes do not have them.
+The oldest are evicted first. They are lost when the agent exits, and other nodes do not have them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _DO = "send the whole conversation in 'input'"
 
 
 class UnknownPrevious(BadParameter):
-    """`previous_response_id` is not remembered here. Clients check for this code."""
+    """`previous_response_id` is not stored on this node. Clients check for this code."""
 
     code = "previous_response_not_found"
 
@@ -48,7 +48,7 @@ class ResponseMemory:
         """The output of all responses, by the id of the item."""
 
     def keep(self, remembered: Remembered) -> None:
-        """Remember a response, and forget the oldest ones beyond the limit."""
+        """Store a response, and evict the oldest ones beyond the limit."""
         self._by_id[remembered.response["id"]] = remembered
         self._items |= {item["id"]: item for item in remembered.response["output"]}
         self._size_bytes += remembered.size_bytes
@@ -59,7 +59,7 @@ class ResponseMemory:
         """The response that a request continues.
 
         Raises:
-            UnknownPrevious: it is not remembered.
+            UnknownPrevious: it is not stored.
         """
         found = self._by_id.get(response_id)
         if found is None:
@@ -68,10 +68,10 @@ class ResponseMemory:
         return found
 
     def referred(self, item: Mapping[str, Any], path: str) -> Mapping[str, Any]:
-        """The item that `item` refers to, or `item` itself if it is no reference.
+        """The item that `item` refers to, or `item` itself if it is not a reference.
 
         Raises:
-            BadParameter: it refers to an item that is not remembered.
+            BadParameter: it refers to an item that is not stored.
         """
         is_short = "type" not in item and "role" not in item and "id" in item
         if not (is_short or item.get("type") == "item_reference"):
@@ -87,7 +87,7 @@ class ResponseMemory:
         """The response with this id. Raises NotFound."""
         found = self._by_id.get(response_id)
         if found is None:
-            expected = "one that it answered lately, without `store: false`"
+            expected = "a recent response of this node, created without `store: false`"
             raise NotFound(f"this node does not remember the response {response_id[:64]!r}", expected=expected)
         return found.response
 

@@ -52,7 +52,7 @@ def offered_tools(tools: Sequence[Any]) -> dict[str, Offered]:
     """
     hosted = [tool for tool in tools if isinstance(tool, Mapping) and str(tool.get("type")).startswith(_HOSTED)]
     if hosted and len(hosted) == len(tools):
-        what = f"OpenAI's servers would run {shown(hosted[0]['type'])}, and nothing here does"
+        what = f"{shown(hosted[0]['type'])} is a tool hosted by OpenAI, which is not supported"
         raise UnsupportedParameter("tools", what, do="define a function that your program runs")
     found = (
         offered
@@ -97,7 +97,7 @@ def _with_grammar(description: str, text_format: Any) -> str:
 
 
 def callable_tools(offered: Mapping[str, Offered], choice: Any, *, parallel: bool) -> Tools | None:
-    """The tools that the model may call, in the form that chat templates expect. Raises BadParameter."""
+    """The tools that the model may call, in the format that chat templates expect. Raises BadParameter."""
     if isinstance(choice, Mapping) and choice.get("type") == "allowed_tools":
         # Those that OpenAI runs are not offered.
         wanted = [{"name": name} for tool in choice.get("tools") or () if (name := _chosen_name(tool)) in offered]

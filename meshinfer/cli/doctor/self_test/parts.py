@@ -1,6 +1,6 @@
 """The parts of the self-test. Each has a time limit; one that fails is reported, and the next one gets new agents.
 
-device, model   what computes here; a model of a size that suits it is written and pulled
+device, model   the compute device; a model of a size that suits it is written and pulled
 speed           the model on one agent, measured as by `meshinfer bench`; then mlx-lm's own generation
 unsplit         greedy and seeded requests: alone, then two at once that fill the KV cache; the runner's peak memory
 tensor          the same on two agents that share every layer
@@ -314,7 +314,7 @@ class SelfTest:
         return self._agents[name]
 
     def _load(self, form: str) -> tuple[Workbench, Any]:
-        """Load the model in this form, unless it runs so. Returns the planner's preview, too."""
+        """Load the model in this form, unless it already is. Returns the planner's preview, too."""
         nodes = [self._agent(name) for name in ((_FIRST,) if form == "unsplit" else (_FIRST, _SECOND))]
         url, need = nodes[0].url, Need(self._size.context_tokens, _SESSIONS)
         bench = Workbench(Agent(url, "", is_own=True), MODEL, lambda _: None)

@@ -1,6 +1,6 @@
-"""Judges what the self-test has measured. Pure.
+"""Evaluates the self-test's measurements. Pure.
 
-Splitting, batching and chunking change the order of sums, and so the last bits of logits. Where two tokens are nearly
+Splitting, batching and chunking change the order of additions, and so the last bits of logits. Where two tokens are nearly
 tied, two correct runs may therefore choose differently, and all later tokens differ. So every token is judged by itself: by
 its *margin*, the change of mlx-lm's logits that would make it mlx-lm's choice after the same preceding tokens.
 """
