@@ -4,6 +4,8 @@ The names in `__all__` are the supported Python API (docs/python-api.md). They a
 `__init__.pyi` gives their types.
 """
 
+# pyright: reportUnsupportedDunderAll=false
+
 from importlib import import_module
 
 from meshinfer.renamed import install

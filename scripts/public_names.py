@@ -3,6 +3,7 @@
     python scripts/public_names.py CHECKOUT third        # writes {names,members}_of_third_release.txt
 
 Public is whatever a module defines without a leading underscore, with the attributes of classes and the arguments of functions.
+`function(a b= * c)` has the optional argument `b` and the keyword-only argument `c`; `_` is a position without a public name.
 """
 
 from __future__ import annotations
@@ -64,14 +65,23 @@ def _members(target: str, thing: Any) -> Iterator[str]:
         own = [name for name in {**inspect.get_annotations(thing), **vars(thing)} if not name.startswith("_")]
         if own:
             yield f"{target} {' '.join(own)}"
-        for name in ["__init__", *own]:
+        for name in ["__new__" if issubclass(thing, tuple) else "__init__", *own]:
             if inspect.isroutine(vars(thing).get(name)):
                 yield from _members(f"{target}.{name}", getattr(thing, name))
-    elif inspect.isfunction(thing) or inspect.ismethod(thing):
-        parameters = inspect.signature(thing).parameters.values()
-        named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
-        if arguments := [one.name for one in named if one.name != "self" and not one.name.startswith("_")]:
-            yield f"{target}({' '.join(arguments)})"
+    elif inspect.isfunction(inspect.unwrap(thing)) or inspect.ismethod(thing):
+        yield f"{target}({' '.join(_arguments(thing))})"
+
+
+def _arguments(function: Any) -> Iterator[str]:
+    is_positional = True
+    for one in inspect.signature(function).parameters.values():
+        if one.name in ("self", "_cls") or one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+            continue
+        if one.kind is one.KEYWORD_ONLY and is_positional:
+            is_positional = False
+            yield "*"
+        name = "_" if one.kind is one.POSITIONAL_ONLY or one.name.startswith("_") else one.name
+        yield name if one.default is one.empty else f"{name}="
 
 
 if __name__ == "__main__":

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import mlx.core as mx
 
-from meshinfer.pipeline.batching import Forward, MicroBatches
+from meshinfer.pipeline.batching import CacheHandle, Forward, MicroBatches
+from meshinfer.retired.cache_handles import CacheLog, HandleRow, LoggingHandle
 
 
 class RotatingMicroBatches(MicroBatches):
@@ -24,6 +25,14 @@ class RotatingMicroBatches(MicroBatches):
     ) -> None:
         super().__init__(micro_batches, prompts_at_once=prompts_at_once, guesses=guesses, draft=draft)
         self._chunk_tokens = chunk_tokens
+
+    def set_aside(self) -> LoggingHandle:
+        """Name a cache for steps that run before its sequence is inserted. The caller inserts or frees it."""
+        # Not `self._operations.append`: `take_operations` replaces that list.
+        log = CacheLog(lambda operation: self._operations.append(operation), self._cache_numbers)  # noqa: PLW0108
+        handle = log.new_handle([], None)
+        handle.owns_cache = False
+        return handle
 
     def next_tokens(self, *, waited_for_prompt: bool = False) -> Forward | None:
         """`decode` for the first micro-batch that is `ready`. None if there is none."""
@@ -72,6 +81,30 @@ class Batcher(RotatingMicroBatches):
         super().__init__(1, prompts_at_once=min(prompts_at_once, max_rows), chunk_tokens=chunk_tokens)
         self._forward = forward
         self._take_tokens = take_tokens
+
+    def set_aside(self) -> LoggingHandle:
+        """Name a cache for steps that run before its sequence is inserted. It is freed if that never happens."""
+        handle = super().set_aside()
+        handle.owns_cache = True
+        return handle
+
+    def insert(
+        self,
+        session: int,
+        token_ids: Sequence[int],
+        cache: CacheHandle | None = None,
+        position: int = 0,
+        *,
+        guesses: bool = True,
+    ) -> None:
+        if isinstance(cache, LoggingHandle):
+            cache.rows, cache.owns_cache = [HandleRow(session, len(token_ids), position)], False
+        super().insert(session, token_ids, cache, position, guesses=guesses)
+
+    def free(self, cache: CacheHandle) -> None:
+        if isinstance(cache, LoggingHandle):
+            cache.owns_cache = False
+        super().free(cache)
 
     def advance(self) -> None:
         """Run one turn: a token for each running sequence, then one chunk of a prompt."""
