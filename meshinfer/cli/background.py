@@ -33,8 +33,8 @@ from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
 
 LOG_NAME = "agent.log"
-START_SECONDS = 300.0
-"""Importing libraries takes seconds. The first start also compiles the CPU kernels, for minutes on a busy machine."""
+START_SECONDS = 660.0
+"""Importing libraries takes seconds. The first start also compiles the CPU kernels, for which the agent allows ten minutes."""
 DISCOVERY_SECONDS = 5.0
 """How long a command waits for a new agent to find other laptops, which may have the model or the memory for it. Raising it
 delays the first response of a laptop that is alone."""
