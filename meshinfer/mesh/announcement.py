@@ -103,7 +103,7 @@ suspicion is announced for 10 s."""
 
 
 class AnnouncementInterval:
-    """Decides how often a node repeats its announcement when it has no news. Pure.
+    """Decides how often a node repeats its announcement when nothing has changed. Pure.
 
     A repeated announcement replaces one that was lost, carries figures that drift (load, counters, link measurements),
     and keeps this node's data from expiring in the views of others. For the last purpose every four seconds is enough,
@@ -140,7 +140,7 @@ class AnnouncementInterval:
         self._announced, self._announced_at, self._links_drifted = card, now, False
 
     def due(self, card: NodeCard, rarity: float, now: float) -> float:
-        """When to announce `card`, the current one, unless news requires it sooner."""
+        """When to announce `card`, the current one, unless a change requires it sooner."""
         is_unsettled = now < self._unsettled_since + SETTLE_SECONDS * rarity
         is_up_to_date = not self._links_drifted and replace(card, version=self._announced.version) == self._announced
         return self._announced_at + rarity * (

@@ -1,4 +1,4 @@
-"""Names this build, so that people see whether all nodes run the same one: releases change less often than the code."""
+"""Names this build, so that users see whether all nodes run the same one: releases change less often than the code."""
 
 from __future__ import annotations
 

@@ -9,10 +9,10 @@ differ from its defaults:
   and on a bare veth: 1.3 to 1.5 s with probing, 0.5 s without).
 - An explicit list of interfaces: exactly the hosts at which the transport can be dialled. This needs neither a default
   route nor a name server, and leaves out container bridges. The list is checked every few seconds; `DiscoverySchedule`
-  decides when a new responder starts and when the present one repeats itself.
+  decides when a new responder starts and when the present one announces again.
 
 Records are unauthenticated. They are validated, bounded, and used only as hints for dialling; the handshake proves
-identities. The user is told once about each other mesh, and if this machine does not hear even its own announcements.
+identities. The user is notified once of each other mesh, and if this machine does not even receive its own announcements.
 """
 
 from __future__ import annotations
@@ -40,19 +40,19 @@ ALONE_SECONDS = 15.0
 IN_COMPANY_SECONDS = 300.0
 """Finds another part of the mesh that has come to this network."""
 SUSPENDED_SECONDS = 2.0
-"""A shorter suspension loses no announcement: they are sent three times within a second, and questions follow."""
+"""A shorter suspension loses no announcement: they are sent three times within a second, and queries follow."""
 
 Action = Literal["open", "repeat"]
 
 
 class DiscoverySchedule:
-    """Decides when discovery starts again and when it repeats itself. Pure.
+    """Decides when discovery starts again and when it announces again. Pure.
 
     zeroconf announces a service in the first second only, and asks for others in the first 14 s and then after an hour. It would
     not find a machine that is suspended meanwhile, or joins the network later with an unchanged address. So discovery
 
         opens     with the first addresses, after each change of them, after a suspension and after an error
-        repeats   its announcement and its question every 15 s while this node is alone, and every 5 minutes in company
+        repeats   its announcement and its query every 15 s while this node is alone, and every 5 minutes with peers
 
     `now` is in seconds on any monotonic clock.
     """

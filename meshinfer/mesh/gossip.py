@@ -11,8 +11,8 @@
 
 The cost per node does not grow with the mesh, except for real changes. Beyond the size of a full mesh, each node
 repeats its announcement less often, in proportion to the number of nodes (`neighbours.rarity`); drifting figures and
-counters wait for that announcement. Two large views compare digests before they list anything. News about liveness
-and seats is sent equally fast in a mesh of any size. For other news this holds for the first few announcements; after
+counters wait for that announcement. Two large views compare digests before they list anything. Changes of liveness
+and seats are sent equally fast in a mesh of any size. For other changes this holds for the first few announcements; after
 them the limit above is lowered by the same factor.
 
 Every received announcement is validated (`announcement.check`) and forwarded only in the form its author signed.
@@ -75,7 +75,7 @@ PULL_WORKERS = 4
 """Parallel pulls, so that one unresponsive neighbour does not delay the others."""
 PULLS_WAITING = 64
 ANSWER_BYTES = MAX_MESSAGE_BYTES - 16 * 1024
-"""Size limit for the announcements in one answer; the rest is for the envelope."""
+"""Size limit for the announcements in one reply; the rest is for the envelope."""
 MAX_ANNOUNCED_LINKS = 40
 """The 16 links that planners may have requested, which come first, and twice the number of links that this node or its
 peers want. More could only be connections from when the mesh was smaller; each costs 250 bytes, sent to every node each
@@ -83,7 +83,7 @@ period."""
 MAX_ANNOUNCED_SUSPECTS = 32
 """A node that suspects more has lost its own network."""
 OVERHEAD_BYTES = 64
-"""Encoding overhead of one announcement in an answer: field names and lengths."""
+"""Encoding overhead of one announcement in a reply: field names and lengths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +155,7 @@ class Gossip:
     def announce_soon(self, *, urgent: bool = False) -> None:
         """The card has changed: announce it soon.
 
-        `urgent`: a node's liveness or a seat's state changed. Other nodes wait for such news, so it is sent without
+        `urgent`: a node's liveness or a seat's state changed. Other nodes wait for such changes, so they are sent without
         the extra delay of a large mesh.
         """
         self._soon.set()

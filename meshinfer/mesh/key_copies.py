@@ -1,7 +1,7 @@
-"""Detects another agent that runs with a copy of this node's key, and tells the user.
+"""Detects another agent that runs with a copy of this node's key, and warns the user.
 
 The cause is a copied home directory or a cloned disk. To all other nodes the two agents are one: calls reach either
-of them, their cards alternate, and each would outbid the other's incarnation for ever. No rule can decide which one
+of them, their cards alternate, and each would outbid the other's incarnation forever. No rule can decide which one
 is right. So both log an error that says what to do, both stop outbidding after a few times (`own_card`), and both
 continue to serve the nodes that reach them.
 
@@ -10,7 +10,7 @@ foreign address. An earlier run of this node can cause both. *Proof* is a handsh
 the process there proves the same identity but is another process (`KeyCopied`). It detects the copy at the same
 moment. If the address cannot be reached, being outbid repeatedly counts as proof.
 
-While a copy is known, its address is dialled again and again. The warning goes when there was no sign of it for a
+While a copy is known, its address is dialled again and again. The warning is cleared when there was no sign of it for a
 while.
 """
 
@@ -30,7 +30,7 @@ ADDRESSES_TRIED = 4
 TRY_AGAIN_SECONDS = 60.0
 CHECK_SECONDS = 20.0
 GONE_SECONDS = 70.0
-"""Time without any sign of a copy until the warning goes: three checks. A copy that was only suspended is reported
+"""Time without any sign of a copy until the warning is cleared: three checks. A copy that was only suspended is reported
 again."""
 MAX_REMEMBERED = 64
 MAX_WARNING = 256
@@ -86,7 +86,7 @@ class KeyCopies:
             log.info("the other agent with this node's key is gone")
             self._own_card.warn("key copy", "")
             self._own_card.outbids = 0
-            self._own_card.outbid(self._highest[0])  # other nodes still believe the copy's last card
+            self._own_card.outbid(self._highest[0])  # other nodes still hold the copy's last card
         elif now - self._looked_at >= CHECK_SECONDS:
             self._looked_at = now
             for address in worth_dialling(self._found, ADDRESSES_TRIED):

@@ -1,7 +1,7 @@
 """Notices that this machine's own system refuses the local network, and says how to allow it.
 
-Failed dials cannot tell: Linux drops a refused TCP packet silently, and an absent peer gives EHOSTUNREACH just as macOS's
-Local Network privacy does. A datagram can, because `sendto` fails at once only if this system refuses it.
+Failed dials do not show it: Linux drops a refused TCP packet silently, and an absent peer gives EHOSTUNREACH just as
+macOS's Local Network privacy does. A datagram can, because `sendto` fails at once only if this system refuses it.
 
     multicast with a TTL of 0      never leaves the machine; sent every few seconds
     an empty datagram to a peer    only if that peer is missing, or if multicast is refused

@@ -27,12 +27,12 @@ it gets one re-dial, one indirect probe, and at most half a second. A connection
 event, and a single unanswered ping removes no node.
 
 *Slow nodes.* A node that recently answered slowly (its cores are busy, its link is full) may be silent for four times
-its slowest recent answer, if that is longer than the limits above, up to 6 s. Nearly all nodes answer in
+its slowest recent reply, if that is longer than the limits above, up to 6 s. Nearly all nodes answer in
 milliseconds, so the limits above apply to them.
 
 *Self-doubt.* Silence is counted in unanswered pings, never in time alone. An event loop that runs `s` seconds late (a
 closed lid, SIGSTOP, a starved core) sends `Late(s)`: that time is subtracted from every node's silence and from the
-answers that were pending. For some seconds all timeouts are also stretched, by more after a longer delay and at most
+replies that were pending. For some seconds all timeouts are also stretched, by more after a longer delay and at most
 to three times their length. Being suspected by others stretches them too. If most neighbours fall silent at once, or
 the relays do not answer either, the fault is probably ours, and nothing shortens the timeout.
 
@@ -82,7 +82,7 @@ MAX_ACCUSERS = 16
 Trigger = Literal[
     "connected", "disconnected", "silent", "answered", "given up", "others reach", "refuted", "left", "returned"
 ]
-"""The meaning of an event, once the timers, the connection and the answers of other nodes are taken into account."""
+"""The meaning of an event, once the timers, the connection and the replies of other nodes are taken into account."""
 
 TRANSITIONS: dict[tuple[MemberState | None, Trigger], MemberState] = {
     (None, "connected"): "alive",
@@ -130,14 +130,14 @@ class FailureTimeouts:
     """The same without any confirmation."""
     pings_before_dead: int = 3
     slow_factor: float = 4.0
-    """A node may be silent for this many times its slowest recent answer before it is dead, and half as long before it
+    """A node may be silent for this many times its slowest recent reply before it is dead, and half as long before it
     is suspect."""
     slow_fades: float = 0.8
-    """Decay of the slowest answer with each new one: it is halved after three answers, which take about three
+    """Decay of the slowest reply with each new one: it is halved after three replies, which take about three
     seconds."""
     slow_max_seconds: float = 6.0
-    """Upper limit of that allowance: a node that is slower is of no use. An answer that took 1.5 s or longer reaches
-    the limit; after five quick answers, the node is back at 2 s."""
+    """Upper limit of that allowance: a node that is slower is of no use. A reply that took 1.5 s or longer reaches
+    the limit; after five fast replies, the node is back at 2 s."""
     late_seconds: float = 0.25
     """Lateness of the event loop that adds one unit of self-doubt; a shorter delay adds a proportional part."""
     confirmations: int = 3
@@ -164,14 +164,14 @@ class _Member:
     """Incarnation of the last card that announced its departure; −1: none did."""
     connected: bool = False
     unanswered: int = 0
-    """Pings since the last answer, over the current connection."""
+    """Pings since the last reply, over the current connection."""
     silent_since: float = 0.0
     """When the oldest unanswered ping was sent; meaningless if there is none."""
     slowest_seconds: float = 0.0
-    """The slowest recent answer, without the time for which this node stood still. It decays, and is capped at what
+    """The slowest recent reply, without the time for which this node stalled. It decays, and is capped at what
     reaches `slow_max_seconds`."""
     blamed: bool = False
-    """The data path has lost it since the last answer."""
+    """The data path has lost it since the last reply."""
     accusers: set[NodeId] = field(default_factory=set[NodeId])
     """Nodes that announce it as suspect, with the incarnation that we know or a later one."""
     suspected_incarnation: int = 0
@@ -449,12 +449,12 @@ class Membership:
 
     @staticmethod
     def _describe_silence(member: _Member, now: float) -> str:
-        return f"{member.unanswered} pings without an answer in {now - member.silent_since:.1f} s"
+        return f"{member.unanswered} pings without a reply in {now - member.silent_since:.1f} s"
 
     # --- this node ------------------------------------------------------------------------------
 
     def _discount_standstill(self, seconds: float, now: float) -> None:
-        """Subtract the time for which this node stood still: no answer and no re-dial could arrive then."""
+        """Subtract the time for which this node stalled: no reply and no re-dial could arrive then."""
         self._doubt.stood_still(seconds, now)
         for member in self._members.values():
             if member.unanswered:

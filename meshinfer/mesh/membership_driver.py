@@ -1,7 +1,7 @@
 """Runs the membership state machine in real time: passes events to it and wakes it when a timer expires.
 
 This node's own clock needs a check first. After a closed lid or on a starved core, every neighbour looks silent
-although this node was. So each event is preceded by a test whether the event loop stood still: it should have run
+although this node was. So each event is preceded by a test whether the event loop stalled: it should have run
 within the last tick. trio's clock does not count the time for which the machine was suspended, so that is measured
 separately.
 """
@@ -23,18 +23,18 @@ from meshinfer.system.power import suspended_seconds
 log = logging.getLogger(__name__)
 
 HELD_DEAD_SECONDS = FailureTimeouts().dead_min_seconds
-"""A node that stood still for less was not declared dead by any other."""
+"""A node that stalled for less was not declared dead by any other."""
 RESUMING_SECONDS = 1.5
 """Minimum duration. On a busy machine, 0.5 s is not enough to hear of instances that others have placed meanwhile."""
 ALONE_SECONDS = 10.0
 """Maximum duration, while no node answers although some did before: Wi-Fi returns two to five seconds after the lid
 opens. Raising it delays a user who has carried the laptop elsewhere."""
 STALE_SECONDS = 0.3
-"""Messages received this soon after resuming may have been sent before the standstill and waited in a socket."""
+"""Messages received this soon after resuming may have been sent before the stall and waited in a socket."""
 
 
 class Resuming:
-    """Tells whether this node is resuming: it was suspended, or its event loop was blocked, until a moment ago. Pure.
+    """Tracks whether this node is resuming: it was suspended, or its event loop was blocked, until a moment ago. Pure.
 
     Other nodes may have declared it dead meanwhile. Its connections are stale, so live peers look dead, and instances
     that look broken from here may have been repaired long ago. So a resuming node makes no decision that concerns other
@@ -47,10 +47,10 @@ class Resuming:
         self._resumed_at = -math.inf
         self._heard_at = -math.inf
         self._had_neighbours = False
-        """There were neighbours before the standstill."""
+        """There were neighbours before the stall."""
 
     def stood_still(self, seconds: float, now: float, *, in_company: bool) -> None:
-        """This node stood still for `seconds`, until `now`. `in_company`: it had neighbours when that began."""
+        """This node stalled for `seconds`, until `now`. `in_company`: it had neighbours when that began."""
         if seconds >= HELD_DEAD_SECONDS:
             was_resuming = self.is_on(now)
             self._had_neighbours = in_company or (was_resuming and self._had_neighbours)
@@ -69,7 +69,7 @@ class Resuming:
 
 
 TICK_SECONDS = 0.25
-"""Interval of the check for a late event loop. Each costs 0.1 ms. Every ping checks too. A standstill that exceeds the
+"""Interval of the check for a late event loop. Each costs 0.1 ms. Every ping checks too. A stall that exceeds the
 tick by less than `LATE_SECONDS` may go unnoticed."""
 LATE_SECONDS = 0.1
 """Minimum lateness that counts. A garbage collection or a signature takes a quarter of this; a starved core delays the
@@ -109,7 +109,7 @@ class MembershipDriver:
         """Pass `event` to the state machine and perform the effects."""
         before = self._membership.next_wakeup()
         now = trio.current_time()
-        # After a standstill, `Late` must come before any other event: otherwise timers would expire for our own
+        # After a stall, `Late` must come before any other event: otherwise timers would expire for our own
         # silence.
         late = self._stood_still(now)
         if late >= LATE_SECONDS:
@@ -133,7 +133,7 @@ class MembershipDriver:
             self._perform(effect)
 
     def _stood_still(self, now: float) -> float:
-        """How long this node stood still since the last call."""
+        """How long this node stalled since the last call."""
         suspended = suspended_seconds()
         late = max(0.0, now - self._last_run - TICK_SECONDS) + max(0.0, suspended - self._suspended_seconds)
         if self._last_run < math.inf:

@@ -48,7 +48,7 @@ class PingAnswered:
 
 @dataclass(frozen=True, slots=True)
 class OthersReach:
-    """The relay `by` just received an answer from `node`."""
+    """The relay `by` just received a reply from `node`."""
 
     node: NodeId
     by: NodeId
@@ -94,14 +94,14 @@ class SuspectedOurselves:
 
 @dataclass(frozen=True, slots=True)
 class Late:
-    """This node's event loop stood still for `seconds`."""
+    """This node's event loop stalled for `seconds`."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class TimePassed:
-    """The time of `next_wakeup` has come."""
+    """The timer of `next_wakeup` has expired."""
 
 
 EventOfNode = (

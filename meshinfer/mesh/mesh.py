@@ -9,7 +9,7 @@ discovery (hints). Each goes to the component that decides about it, and the res
     discovery ► hints ─────► connector ──► transport.dial
 
 `live_topology` derives the topology and wakes its readers. `membership_driver` runs membership on a clock that may
-stand still.
+stall.
 """
 
 from __future__ import annotations
@@ -192,7 +192,7 @@ class Mesh:
         self._topology = LiveTopology(self._view, self._membership, own_card, self._connector.reconsider)
         self._key_copies = KeyCopies(own_card, settings.home, transport.addresses, self._connector.try_once)
         self._other_versions: set[str] = set()
-        """Builds of other nodes that the user was told about."""
+        """Builds of other nodes that were reported to the user."""
         self._link_prober = self._make_link_prober(probes, rng) if probes is not None else None
         self._far_links = FarLinks(
             transport,

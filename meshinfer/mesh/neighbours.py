@@ -75,7 +75,7 @@ def most_wanted(
 ) -> frozenset[NodeId]:
     """The `limit` most important of `nodes`: those in `first`, then those with the lowest weight.
 
-    All nodes that this node wants, or that want it, are included as long as `first` leaves two dozen places. A node
+    All nodes that this node wants, or that want it, are included as long as `first` leaves room for two dozen. A node
     has further connections if it joined while the mesh was small, or if many nodes started at once. Their links may
     stay unannounced; but a node to which no other announces a link would be considered gone.
     """

@@ -1,21 +1,21 @@
 """Pings the neighbours: measures the round trip to each, and detects the ones that fall silent.
 
-*Turns.* A received ping is as good a sign of life as an answer, so two neighbours alternate: the one that was pinged
+*Turns.* A received ping is as good a sign of life as a reply, so two neighbours alternate: the one that was pinged
 last waits 50 ms less than the other before it pings. So each pair exchanges one ping every half second, and each end
 measures once a second. Hearing from a neighbour delays the next ping to it by a second at most, and not at all while
-a ping is unanswered: membership relies on answers alone, since a link can fail in one direction only.
+a ping is unanswered: membership relies on replies alone, since a link can fail in one direction only.
 
-*Batching.* A neighbour whose turn is almost due is pinged together with one that is due. Their answers then arrive
+*Batching.* A neighbour whose turn is almost due is pinged together with one that is due. Their replies then arrive
 together, and so do their next pings, half a second later. Within some seconds the neighbours are synchronised. If all
 are equally near, an idle node with four neighbours then wakes up about five times a second for pings instead of seven
 (simulated); over Wi-Fi where each message takes 2 to 30 ms, ten times instead of twelve. The number of pings stays
 the same.
 
-*Overlap.* Each ping waits two seconds for its answer while the next ones are sent. So a late answer still counts as a
+*Overlap.* Each ping waits two seconds for its reply while the next ones are sent. So a late reply still counts as a
 sign of life, and three unanswered pings are noticed after 1.5 s.
 
 *Clock.* `trio.current_time()` is `perf_counter` plus a constant: it has nanosecond resolution, never goes back, and
-is virtual in a simulation. It is read before the request goes to the transport and after the answer has come out, so
+is virtual in a simulation. It is read before the request goes to the transport and after the reply has come out, so
 the result is the full latency of a control message.
 
 Announced figures have hysteresis: a figure changes only when the estimate has moved by a fifth. So an idle mesh
@@ -70,12 +70,12 @@ class PingSchedule:
     heard: float
     """The neighbour's last sign of life."""
     goes_first: bool
-    """Tie-breaker after two pings have crossed; without one, both ends would ping in step for ever. True at one end,
+    """Tie-breaker after two pings have crossed; without one, both ends would ping in step forever. True at one end,
     False at the other."""
     sent: float = -float("inf")
     """When the last ping was sent."""
     unanswered: bool = False
-    """The last ping has no answer yet."""
+    """The last ping has no reply yet."""
     is_ours: bool = False
     """The neighbour pinged last, so the next ping is ours."""
 
@@ -110,7 +110,7 @@ class PingEstimate:
     def __init__(self) -> None:
         self._rtt = Figure(WINDOW)
         self.measured_at: float | None = None
-        """When the last answer arrived; None before the first."""
+        """When the last reply arrived; None before the first."""
         self._answers = 0
         self._outcomes: deque[bool] = deque(maxlen=LOSS_WINDOW)
         self._announced = (0.0, 0.0)
@@ -125,7 +125,7 @@ class PingEstimate:
 
     @property
     def loss(self) -> float:
-        """Share of recent pings without an answer in time."""
+        """Share of recent pings without a reply in time."""
         return self._outcomes.count(False) / len(self._outcomes) if self._outcomes else 0.0
 
     def answered(self, rtt_seconds: float, now: float) -> None:
@@ -140,7 +140,7 @@ class PingEstimate:
         self._outcomes.append(False)
 
     def link(self, source: NodeId, target: NodeId, now: float) -> Link | None:
-        """The link to announce; None before the first answer."""
+        """The link to announce; None before the first reply."""
         if self.measured_at is None:
             return None
         announced_rtt, announced_jitter = self._announced
@@ -165,7 +165,7 @@ class PingerStatistics:
 
 
 class Pinger:
-    """Pings the neighbours it was told to, and keeps an estimate of each link."""
+    """Pings the given neighbours, and keeps an estimate of each link."""
 
     def __init__(self, transport: Transport, on_event: Callable[[PingSent | PingAnswered], None]) -> None:
         self._transport = transport
@@ -187,7 +187,7 @@ class Pinger:
                 due = min((turns.due() for turns in self._turns.values()), default=float("inf"))
                 if due > trio.current_time():
                     self._peer_added = trio.Event()
-                    with trio.move_on_at(due):  # a ping or an answer may have postponed it by then
+                    with trio.move_on_at(due):  # a ping or a reply may have postponed it by then
                         await self._peer_added.wait()
                     continue
                 now = trio.current_time()
@@ -217,7 +217,7 @@ class Pinger:
         self._estimates.pop(peer, None)
 
     def rtt_seconds(self, peer: NodeId) -> float:
-        """Smoothed round trip to `peer`; 0 before its first answer."""
+        """Smoothed round trip to `peer`; 0 before its first reply."""
         estimate = self._estimates.get(peer)
         return estimate.rtt_seconds if estimate else 0.0
 
@@ -239,7 +239,7 @@ class Pinger:
         try:
             answer = await self._transport.call(peer, PING, payload, PING_DEADLINE_SECONDS)
         except MeshinferError:
-            answer = b""  # lost, late or refused: in each case this ping has no answer
+            answer = b""  # lost, late or refused: in each case this ping has no reply
         if self._turns.get(peer) is not turns:
             return
         now = trio.current_time()

@@ -29,7 +29,7 @@ RESOLVE_MILLISECONDS = 500
 answers delays the others by this long."""
 _GROUP = ("224.0.0.251", 5353)
 _QUESTION = (
-    struct.pack(">6H", 0, 0, 1, 0, 0, 0)  # one question, nothing else
+    struct.pack(">6H", 0, 0, 1, 0, 0, 0)  # one query, nothing else
     + b"".join(bytes([len(label)]) + label.encode() for label in SERVICE.split("."))
     + struct.pack(">2H", 12, 1)  # PTR, internet
 )
@@ -123,7 +123,7 @@ class Responder:
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         """Handle a changed record. Runs in the browser's thread.
 
-        Removed records are ignored: membership knows better which nodes are alive.
+        Removed records are ignored: the failure detector decides which nodes are alive.
         """
         if state_change is ServiceStateChange.Removed or self._closing.is_set():
             return
@@ -152,7 +152,7 @@ def can_be_used(address: str) -> bool:
 
 
 def why_unheard(addresses: Sequence[str]) -> str:
-    """Why this machine does not even hear its own announcements, with the remedy. Sends one question."""
+    """Why this machine does not even hear its own announcements, with the remedy. Sends one query."""
     refusals: set[int | None] = set()
     for address in addresses:
         ip = ip_of(address)

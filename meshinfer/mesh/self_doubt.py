@@ -1,8 +1,8 @@
 """How far a node distrusts its own clock and links: if all others look silent, the cause is often the node itself.
 Pure.
 
-Doubt is counted in units. They come from an event loop that stood still and from other nodes that suspect this one.
-Each unit stretches all timeouts by half, and units fade with time. The periods in which the loop stood still are
+Doubt is counted in units. They come from an event loop that stalled and from other nodes that suspect this one.
+Each unit stretches all timeouts by half, and units fade with time. The periods in which the loop stalled are
 kept, so that they can be subtracted from the round trips of pending pings.
 """
 
@@ -12,7 +12,7 @@ import math
 from collections import deque
 
 MAX_STOPS = 8
-"""Number of standstills kept: while a ping is pending (two seconds), a loop reports `Late` at most six times."""
+"""Number of stalls kept: while a ping is pending (two seconds), a loop reports `Late` at most six times."""
 
 
 class SelfDoubt:
@@ -25,7 +25,7 @@ class SelfDoubt:
         """Doubt at `_since`; it fades from then on."""
         self._since = 0.0
         self._standstills: deque[tuple[float, float]] = deque(maxlen=MAX_STOPS)
-        """(start, end) of the most recent standstills."""
+        """(start, end) of the most recent stalls."""
 
     def units(self, now: float) -> float:
         """Current doubt; 0 if this node trusts itself."""
@@ -40,7 +40,7 @@ class SelfDoubt:
         self._since = now
 
     def stood_still(self, seconds: float, now: float) -> None:
-        """The event loop stood still for `seconds`, until `now`."""
+        """The event loop stalled for `seconds`, until `now`."""
         self._standstills.append((now - seconds, now))
 
     def without_stops(self, seconds: float, now: float) -> float:

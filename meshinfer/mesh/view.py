@@ -60,7 +60,7 @@ class Bounds:
     doubt_seconds: float = 7.0
     """After this node has declared another dead, it believes links to it only in announcements that arrive this much
     later. By then their authors would have noticed the death too: nearly every neighbour does within 3 s. A neighbour
-    that doubts itself, or that had slow answers from the dead node, takes up to 6.5 s, and gossip takes 0.5 s. Lowering
+    that doubts itself, or that had slow replies from the dead node, takes up to 6.5 s, and gossip takes 0.5 s. Lowering
     it makes dead nodes reappear briefly; raising it only delays the return of a node that this node alone cannot reach
     and that has not refuted."""
     max_nodes: int = 2048

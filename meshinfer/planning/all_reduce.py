@@ -1,4 +1,4 @@
-"""How a tensor group adds up its results: which nodes can, over which channels, and how long a sum takes in their engines.
+"""All-reduce in tensor groups: which nodes support it, over which channels, and its time in their engines.
 
 `cost.all_reduce_seconds` adds the time on the links.
 """
@@ -14,7 +14,7 @@ from meshinfer.topology.graph import quantise
 from meshinfer.topology.placement import DIRECT, ChannelKind
 
 RING_SECONDS = 6e-5
-"""A sum of two ranks in MLX's ring on one machine, with cores to spare."""
+"""An all-reduce of two ranks in MLX's ring on one machine, with cores to spare."""
 TIGHT_RING_SECONDS = 4.5e-4
 """The same in a model whose ranks have a single core each: 0.2 to 0.7 ms."""
 CROWDED_RING_SECONDS = 1e-2
@@ -33,7 +33,7 @@ def machine_of(node: NodeCard) -> Hashable:
 
 
 def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
-    """Time of one sum in the engines of these ranks. RDMA counts as a ring, since it was never measured."""
+    """Time of one all-reduce in the engines of these ranks. RDMA counts as a ring, since it was never measured."""
     if channel == DIRECT:
         return max(sum_seconds_of(nodes[0].computes_float32), *map(_python_seconds, nodes))
     ranks = Counter(map(machine_of, nodes))
@@ -46,5 +46,5 @@ def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
 
 
 def _python_seconds(node: NodeCard) -> float:
-    """A sum over direct channels runs in Python. It takes as long as building the graph of one layer, which probes measure."""
+    """An all-reduce over direct channels runs in Python, and takes as long as building one layer's graph."""
     return quantise(min((each.speed.graph_seconds for each in node.speeds), default=0.0))

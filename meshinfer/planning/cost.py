@@ -127,9 +127,9 @@ class StageSpeed:
     heads: tuple[NodeSpeed, ...] = ()
     """Speed of each rank with the LM head. Empty: as with the layers. Its weights may have another format."""
     sum_seconds: float = 0.0
-    """Time that each sum over the ranks takes in their engines (`planning.all_reduce`)."""
+    """Time that each all-reduce takes in their engines (`planning.all_reduce`)."""
     in_ring: bool = False
-    """Whether the ranks pass their sums on from neighbour to neighbour, instead of each to every other."""
+    """Whether the ranks pass partial sums from neighbour to neighbour, instead of each to every other."""
 
     def share(self, rank: int) -> float:
         return self.shares[rank] if self.shares else 1 / len(self.ranks)
@@ -151,12 +151,12 @@ class StageTime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpeedSummary:
-    """How fast a placement answers: what the calculation (`PlacementTimes`) and the message (`prediction.Prediction`) have
+    """The speed of a placement: what the calculation (`PlacementTimes`) and the message (`prediction.Prediction`) have
     in common.
     """
 
     output_tokens: Tokens
-    """Answer length of a typical request."""
+    """Response length of a typical request."""
     concurrency: Tokens
     ttft_seconds: Seconds
     tpot_seconds: Seconds
@@ -173,7 +173,7 @@ class SpeedSummary:
     micro_batches: Annotated[int, between(1, 256)] = 1
     """Micro-batches in flight with which `tokens_per_second` is reached."""
     chunks_in_flight: Annotated[int, between(1, MAX_CHUNKS_IN_FLIGHT)] = 1
-    """Prefill chunks in flight that keep the slowest stage at work. Further ones would only wait in front of it."""
+    """Prefill chunks in flight that keep the slowest stage busy. Further ones would only wait in front of it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -295,7 +295,7 @@ def head_seconds(work: ModelWork, stage: StageSpeed, batch: int) -> float:
 
 
 def all_reduce_seconds(ranks: int, message_bytes: float, link: LinkSpeed, *, in_ring: bool = False) -> float:
-    """Sum over p ranks, each of which sends its part to the p − 1 others at once.
+    """All-reduce over p ranks, each of which sends its part to the p − 1 others at once.
 
     In a ring, each sends a p-th of it to its neighbour 2 (p − 1) times, and waits for the other neighbour each time.
     """
@@ -321,14 +321,14 @@ def all_reduces_seconds(work: ModelWork, stage: StageSpeed, tokens: int) -> floa
 
 
 SUM_SECONDS = 1e-4
-"""For a sum, the engine has to finish all that it has begun. On a recent CPU that adds 4 to 6 ms to a step with 44 sums."""
+"""An all-reduce makes the engine finish all pending work. On a recent CPU that adds 4 to 6 ms to a step with 44 all-reduces."""
 SUM_WITH_GPU_SECONDS = 5e-4
 """The same with a GPU, from which the results have to be fetched, too. It was not measured. Lowering it lets groups of fast GPUs
 be chosen that may be slower than one of them."""
 
 
 def sum_seconds_of(computes_float32: bool) -> float:
-    """Time of a sum in the engine of a node. Those on CPUs compute in float32."""
+    """Time of an all-reduce in the engine of a node. Those on CPUs compute in float32."""
     return SUM_SECONDS if computes_float32 else SUM_WITH_GPU_SECONDS
 
 
@@ -451,7 +451,7 @@ class PrefillTime:
 
     @property
     def in_flight(self) -> int:
-        """Number of chunks in flight that keep the slowest stage at work."""
+        """Number of chunks in flight that keep the slowest stage busy."""
         slowest = max(self.stages)
         needed = int(self.through_seconds / slowest + 0.25) if slowest else 1
         return min(max(1, needed), MAX_CHUNKS_IN_FLIGHT)

@@ -1,4 +1,4 @@
-"""Estimates the least J of a set of hosts, without computing cuts.
+"""Estimates the minimum J of a set of hosts, without computing cuts.
 
 The searches use it to decide which orders are worth cutting. It assumes that blocks are divisible, that all but the
 last are equal, and that any stage can hold any of them. Then the fastest hosts take as many blocks as possible,

@@ -1,4 +1,4 @@
-"""Draft models: a small model on the node of the first stage guesses tokens, which the pipeline checks in one step.
+"""Speculative decoding: a small model on the first stage's node drafts tokens, which the pipeline verifies in one step.
 
 A placement names its draft model. To plan with one, add its card to that of the model (`with_draft`): the memory of the first
 stage then includes it.
@@ -20,18 +20,18 @@ def draft_of(card: ModelCard) -> str:
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """`card`, to be placed with this draft model.
 
-    Whether both have the same vocabulary is not checked here: only their tokenizers tell.
+    Whether both have the same vocabulary is not checked here: that needs their tokenizers.
 
     Raises:
-        BadInput: `draft` cannot guess for this model.
+        BadInput: `draft` cannot be this model's draft model.
     """
     if draft.digest == card.digest:
         raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
     for each in (card, draft):
         if any(layer.kv_tokens_limit or layer.state_elements for layer in each.layers):
             raise BadInput(
-                f"{draft.model_id} cannot be the draft model of {card.model_id}: wrong guesses have to be dropped from the "
-                f"caches, and those of {each.model_id} cannot drop tokens",
+                f"{draft.model_id} cannot be the draft model of {card.model_id}: rejected draft tokens must be removed from the "
+                f"KV cache, and that of {each.model_id} cannot be truncated",
                 expected="two models without sliding windows and recurrent layers",
             )
     return replace(card, draft=draft)

@@ -1,4 +1,4 @@
-"""Finds the cuts with the least J for hosts in a given order, and among equal ones those with the most free memory.
+"""Finds the cuts with the minimum J for hosts in a given order, and among equal ones those with the most free memory.
 
 J is a sum over stages and hops plus k times the *bottleneck*, the slowest stage or transfer of a prefill chunk
 (`objective`). Dynamic programming (`rows`) minimises the sum under a cap on the bottleneck. So `quickest_cuts` tries one
@@ -43,7 +43,7 @@ class Cuts:
 def quickest_cuts(
     hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, rival: int = IMPOSSIBLE
 ) -> Cuts | None:
-    """The cuts with the least J. None if none fit.
+    """The cuts with the minimum J. None if none fit.
 
     Args:
         hosts: in pipeline order.
@@ -136,7 +136,7 @@ def with_headroom(
 
     Args:
         hosts: in pipeline order.
-        cuts: cuts with the least J.
+        cuts: cuts with the minimum J.
         share: share of its node's free memory that a stage (index in the order, start, end) needs, in units of 1/FULL.
         further_chunks: as for `quickest_cuts`.
     """
@@ -148,7 +148,7 @@ def with_headroom(
     positions = cuts.positions
     fullest = max(share(place, a, b) for place, (a, b) in enumerate(pairwise(positions)))
     low, high = 0, -(-fullest * SHARE_STEPS // FULL)
-    middle = high - 1  # Mostly there are no better cuts. Then one step shows it.
+    middle = high - 1  # Usually no better cuts exist, which one step proves.
     while high - low > 1:
         limit = middle * FULL // SHARE_STEPS
         found = _least_sum([_within(host, place, share, limit) for place, host in enumerate(stages)])
@@ -181,7 +181,7 @@ def _least_sum(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> tuple[int, 
     total = joined(rows[-1], rest)
     if total >= IMPOSSIBLE:
         return None
-    # Of equal cuts the latest.
+    # Among equal cuts, take the latest.
     position = max(at for at in range(last + 1) if rows[-1][at] + rest[at] == total)
     positions = [last, position]
     for stage in range(len(hosts) - 2, 0, -1):

@@ -52,9 +52,9 @@ def groups(problem: Problem) -> list[StageHost]:
 
 
 def _suit(problem: Problem, members: Sequence[int]) -> bool:
-    """Whether these nodes can add up their results, and are different machines.
+    """Whether these nodes can all-reduce together, and are different machines.
 
-    Agents on one machine share its processor, so a group of them would gain nothing. They are allowed if a person asks for
+    Agents on one machine share its processor, so a group of them would gain nothing. They are allowed if a user asks for
     this strategy.
     """
     nodes = [problem.nodes[index] for index in members]
@@ -63,7 +63,7 @@ def _suit(problem: Problem, members: Sequence[int]) -> bool:
 
 
 def same_floats(nodes: Sequence[NodeCard]) -> bool:
-    """Whether the activations of these nodes have the same type: a sum cannot mix them."""
+    """Whether the activations of these nodes have the same type: an all-reduce cannot mix them."""
     return len({node.computes_float32 for node in nodes}) == 1
 
 

@@ -4,7 +4,7 @@ Most requests are open-ended, so a session counts with the tokens that it has, n
 
 - A session is admitted if its tokens fit beside those of the running ones, with some headroom for each.
 - A short one may also borrow what a long prompt has not filled yet.
-- Later sessions may pass one that does not fit, but only while older sessions are in its way. So nobody starves.
+- Later sessions may pass one that does not fit, but only while older sessions are in its way. So no session starves.
 - When the running sessions outgrow the pool, the youngest is preempted. The oldest always continues.
 
 The first stage (`pipeline.scheduler`) and the simulated engine (`testing.fake_admission`) follow these rules.
@@ -22,7 +22,7 @@ BORROWING_TOKENS = 512
 """Longest session that may borrow. If it does not end in time it is preempted, and may lose its KV cache."""
 
 Age = tuple[int, int]
-"""The lowest is the oldest: 0 for a session that had begun before a repair and else 1, then the number of its arrival."""
+"""Lower is older: 0 for a session that had begun before a repair and else 1, then the number of its arrival."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,9 @@ class PoolClaim:
     tokens: int
     """Its prompt and what it has generated."""
     left_tokens: int
-    """The most that it may still generate."""
+    """Maximum number of tokens that it may still generate."""
     held_tokens: int = 0
-    """Those in its KV cache now."""
+    """Tokens in its KV cache now."""
     was_preempted: bool = False
 
 

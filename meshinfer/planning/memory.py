@@ -27,7 +27,7 @@ PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
 
 PROMPTS_AT_ONCE = 4
-"""The oldest prompts that the first stage prefills in turns, beside the shortest one. Each further prompt delays the first
+"""The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first
 tokens of the others."""
 
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
@@ -76,10 +76,10 @@ def seat_memory(
 
 
 def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
-    """Weights and caches of the draft model, which the first stage holds as well: it guesses for one session at a time.
+    """Weights and caches of the draft model, which the first stage holds as well: it drafts for one session at a time.
 
     Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
-    is counted with it, though only the first one has it. It stops guessing when a session outgrows `context_tokens`.
+    is counted with it, though only the first one has it. It stops drafting when a session outgrows `context_tokens`.
     """
     if (draft := card.draft) is None:
         return 0, 0
@@ -183,7 +183,7 @@ def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic) -> bool:
         return arithmetic.has_kernels
     pair_flops = {layer.attention_flops_per_pair for layer in card.layers} - {0}
     if not pair_flops or not card.attention_heads:
-        return True  # no attention, or the card does not tell
+        return True  # no attention, or the card lacks the data
     widths = {flops / (4 * card.attention_heads) for flops in pair_flops}
     return widths <= _FUSED_HEAD_WIDTHS and card.float_bytes_per_element == 2 and card.model_type not in _OWN_ATTENTION
 

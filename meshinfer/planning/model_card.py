@@ -93,7 +93,7 @@ class ModelCard:
     attention_heads: Count = 0
     """Query heads. 0: not known."""
     every_stage: TensorBytes = TensorBytes()
-    """What every stage holds in addition to its layers: embeddings fed into each layer (gemma3n). Mostly nothing."""
+    """What every stage holds in addition to its layers: embeddings fed into each layer (gemma3n). Usually empty."""
 
     weight_kind: Annotated[str, sized(0, 32)] = ""
     """Format of most of the layers' bytes: `float32`, `bfloat16`, `q4g64` (4 bits in groups of 64), `mxfp4`, …"""

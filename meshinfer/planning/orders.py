@@ -1,4 +1,4 @@
-"""Searches which nodes, in which order, answer a typical request in the least time.
+"""Searches which nodes, in which order, serve a typical request in the least time.
 
 That time is J (`objective`). A *host* is a node or a tensor group. `fastest_cuts` and `rows` find the cuts of each
 order: which layers each host gets. There are two searches:
@@ -198,7 +198,7 @@ class OrderSearch:
         return [self._last / sum(1 / each for each in paces[:count]) for count in GREEDY_LEVELS if paces]
 
     def _greedy(self, first: int, level: float) -> tuple[int, ...]:
-        """The pipeline that starts with `first` and always appends the host with the least J per block.
+        """The pipeline that starts with `first` and always appends the host with the minimum J per block.
 
         No stage takes longer than `level` for a prefill chunk. Empty if the model does not fit.
         """
@@ -254,7 +254,7 @@ class OrderSearch:
             cost, order = best
 
     def _promising(self, order: tuple[int, ...], cost: int) -> list[tuple[float, tuple[int, ...]]]:
-        """The moves with the lowest estimates, and these, among those whose lower bound is below `cost`."""
+        """The best moves with their estimates, among those whose lower bound is below `cost`."""
         count = max(LEAST_MOVES, min(MOST_MOVES, CUT_BLOCKS // (len(order) * self._last * len(self._hosts))))
         best: list[tuple[float, tuple[int, ...]]] = []
         bounds = sorted(
@@ -269,7 +269,7 @@ class OrderSearch:
         return best
 
     def _moves(self, order: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        """All orders that one move makes of `order`."""
+        """All orders that are one move away from `order`."""
         stages = len(order)
         members = sum(self._hosts[index].members for index in order)
         if stages > 1:
@@ -295,7 +295,7 @@ class OrderSearch:
                     yield (*order[:start], order[end - 1], *order[start : end - 1], *order[end:])
 
     def _with(self, order: tuple[int, ...], other: int) -> tuple[int, ...]:
-        """`order` with `other` inserted where it adds the least J of hops."""
+        """`order` with `other` inserted where it adds the minimum J of hops."""
         hop, back, last = self._hop, self._back, len(order)
         into = [hop[index, other] for index in order]
         out_of = [hop[other, index] for index in order]

@@ -27,7 +27,7 @@ outdated and the caller should plan again."""
 LONG_PIPELINE_STAGES = 8
 """Pipelines with more stages count as long."""
 LONG_PIPELINE_PLANS = 4
-"""The same for more than 8 stages. Those alternatives differ in only one node, and each takes a few milliseconds."""
+"""Number of plans for long pipelines. Those alternatives differ in only one node, and each takes a few milliseconds."""
 TOGETHER_PLANS = 3
 """Number of plans that the search with several micro-batches in flight adds."""
 FETCH_PRICE = 10**15
@@ -36,7 +36,7 @@ hops, so that among equally many nodes those with the files always win."""
 
 
 def quickest_pipelines(problem: Problem) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts with the least J first. Among equally fast ones, those that leave more memory free first."""
+    """Stages and cuts with the minimum J first. Among equally fast ones, those that leave more memory free first."""
     return _ranked(problem, quickest(problem))
 
 

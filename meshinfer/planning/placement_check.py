@@ -147,7 +147,7 @@ def context_too_long(card: ModelCard, context_tokens: int) -> str | None:
 
 
 def exact_only_nodes(topology: Topology) -> str:
-    """Which nodes do not know encoded activations, or "". A placement that has them has another id for these nodes, so they
+    """Which nodes do not support encoded activations, or "". A placement that has them has another id for these nodes, so they
     could not even send requests to it.
     """
     old = [node.node_id for node in topology.nodes if not node.encodes_activations]

@@ -1,4 +1,4 @@
-"""Finds the placements with the least J, best first: pipelines, tensor groups, and hybrids of both.
+"""Finds the placements with the minimum J, best first: pipelines, tensor groups, and hybrids of both.
 
     pools of nodes ─► local search over orders (`orders`) ─► exact search in small meshes ─► ranking
                            └─ cuts of each order (`fastest_cuts`) ─┘

@@ -11,7 +11,7 @@ use of memory. Further rules:
 - A node takes part only if that lowers J. Otherwise it is declined, and the preview says how much slower it would be.
 - Of equally fast cuts, those that leave the most memory free win.
 - A running placement stays unless J falls by more than `cost.HYSTERESIS`.
-- A tensor group or a hybrid is chosen only if J falls even when its sums take `SLOWER_SUMS` longer, or by more than
+- A tensor group or a hybrid is chosen only if J falls even when its all-reduces take `SLOWER_SUMS` longer, or by more than
   `cost.HYSTERESIS`: all its nodes wait for the slowest link of the moment, many times per token.
 - Activations are exact unless the operator allows more. With `auto`, they are encoded only if J falls by more than
   `cost.HYSTERESIS`.
@@ -22,7 +22,7 @@ use of memory. Further rules:
 The result is bit-identical on every node with the same topology: nodes are sorted by id, measurements are quantised,
 searches use integers, and there is no clock or randomness. So it does not matter for correctness which node plans.
 
-`validate_placement` applies the same checks to placements that a person made. A node that is asked for a lease
+`validate_placement` applies the same checks to placements that a user made. A node that is asked for a lease
 recomputes the memory of its seat with the same `seat_memory`.
 """
 
@@ -70,7 +70,7 @@ from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, RING, Placement
 __all__ = ["plan", "predict_placement", "seat_memory", "validate_placement"]
 
 SLOWER_SUMS = 0.5
-"""Share by which the sums of a tensor group may take longer than predicted. Links are measured by their median."""
+"""Share by which the all-reduces of a tensor group may take longer than predicted. Links are measured by their median."""
 
 
 def plan(
@@ -125,7 +125,7 @@ def plan(
     problem = Problem(topology, card, workload, constraints, nodes, prefill_chunk_tokens)
     too_small = [too_small_alone(problem, node) for node in too_small_nodes(problem)[:MAX_REFUSALS_PER_NODE]]
     # If the operator has set the layers, `fit` has nothing left to choose, so J decides.
-    # A pipeline is not faster over MLX's ring, so only a person chooses that (`_over_ring`).
+    # A pipeline is not faster over MLX's ring, so only a user chooses that (`_over_ring`).
     only_groups = constraints.strategy in {"tensor", "hybrid"} or constraints.channel not in {"", DIRECT}
     chosen = (
         [] if (workload.objective == "fit" and not constraints.layers) or only_groups else quickest_pipelines(problem)
@@ -233,7 +233,7 @@ def _eligible(
 
 
 def _best_encoding(previews: Sequence[Preview]) -> Preview:
-    """The first of `previews` than which no later one is clearly faster, with the best plans of the others as alternatives."""
+    """The first of `previews` that no later one clearly beats, with the best plans of the others as alternatives."""
     found = [each for each in previews if each.plans]
     if not found:
         return previews[0]
@@ -257,7 +257,7 @@ def _seconds(each: Plan) -> float:
 
 def _with_groups(problem: Problem, constraints: Constraints) -> list[Plan]:
     """The best tensor group and the best hybrid, over each channel that may be chosen, and the best pipeline over MLX's ring if
-    a person asks for the ring.
+    a user asks for the ring.
     """
     if constraints.channel:
         channels = (constraints.channel,)

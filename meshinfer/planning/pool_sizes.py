@@ -20,7 +20,7 @@ from meshinfer.topology.card import NodeCard
 HEADROOM_TOKENS = 256
 """Space for the response that a session should have when it starts. A longer response grows the pool later."""
 CONTEXT_STEP = 256
-"""Granularity in tokens. Free memory changes by more than these take before a person has typed the number."""
+"""Granularity in tokens. A finer one would be lost in the fluctuation of free memory."""
 GROWTH = 2
 """A pool grows to this multiple of what is needed, if memory allows. Raising it takes memory from other models; lowering it
 pauses the instance's sessions more often."""

@@ -1,6 +1,6 @@
 """The predicted times of a placement, term by term, as previews show them and messages carry them.
 
-They let a person check a prediction: how long each node computes, how long each link takes, and which of the speeds
+They let a user check a prediction: how long each node computes, how long each link takes, and which of the speeds
 behind these numbers were not measured (`assumed`).
 """
 

@@ -1,7 +1,7 @@
 """Texts of previews: what limits a plan, why it was chosen or not, and why a candidate is impossible.
 
 Each text has a maximum length, because it is a field of a message, and names at most NAMED_NODES nodes. Refusals end
-with what a person can do about them.
+with what a user can do about them.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ def cannot_be_sharded(card: ModelCard) -> str:
 
 
 def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nodes: Sequence[NodeCard]) -> str:
-    """No tensor group is possible. Or no pipeline over MLX's ring, if a person asked for that."""
+    """No tensor group is possible. Or no pipeline over MLX's ring, if a user asked for that."""
     channel = constraints.channel or DIRECT
     if channel == JACCL and constraints.strategy == "pipeline":
         return _ONLY_IN_GROUPS
@@ -256,7 +256,7 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
             return _not_allowed(topology, channel, others)
         return (
             f"No placement of {card.model_id} over MLX's ring is possible on {names(topology, able)}: the model cannot be cut as "
-            f"it would have to be, or they lack memory. Leave out --channel."
+            f"required, or they lack memory. Leave out --channel."
         )
     if not card.tensor_degrees:
         return f"{cannot_be_sharded(card)} Leave out --strategy and --channel."
@@ -277,7 +277,7 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
     kinds = Counter(topology.by_id[node_id].computes_float32 for node_id in able)
     if max(kinds.values()) < least:
         return cannot_add_up(topology, [topology.by_id[node_id] for node_id in able])
-    cut = ", or the model cannot be cut as it would have to be" if more or constraints.layers else ""
+    cut = ", or the model cannot be cut at the required layers" if more or constraints.layers else ""
     return (
         f"No {strategy} placement of {card.model_id} is possible on {names(topology, able)}: they lack memory for their "
         f"parts{cut}. Lower --context or --concurrency{or_leave_out}."
@@ -287,7 +287,7 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
 def unasked_groups(
     topology: Topology, card: ModelCard, constraints: Constraints, workload: Workload, nodes: Sequence[NodeCard]
 ) -> str:
-    """Why the planner compared no tensor group, although nobody excluded them. Empty if there is nothing to say."""
+    """Why the planner compared no tensor group, although no option excluded them. Empty if there is nothing to say."""
     if (
         constraints.strategy
         or constraints.channel
@@ -379,7 +379,7 @@ def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constrain
     elif total < card.layer_count and {node.node_id for node in topology.nodes} <= {
         one for one, _ in constraints.layers
     }:
-        why = f"these are {total}, and no other node is there for the rest. Set more"
+        why = f"these are {total}, and no other node can take the rest. Set more"
     else:
         why = (
             "the model cannot be cut there, or a node lacks memory for its part. Set other numbers, or lower --context or "
@@ -572,7 +572,7 @@ def illegal_cuts(card: ModelCard, illegal: Sequence[int], bounds: Sequence[int])
 
 
 def exact_only(topology: Topology, nodes: Sequence[NodeId]) -> str:
-    """These nodes do not know encoded activations."""
+    """These nodes do not support encoded activations."""
     can = "knows" if len(nodes) == 1 else "know"
     return f"{names(topology, nodes)} {can} only exact activations. Update meshinfer there, or leave out --activations."
 

@@ -41,7 +41,7 @@ class Problem:
         constraints: only `layers`, `strategy` and `activations` are used here.
         nodes: the nodes that may take part, sorted by id.
         prefill_chunk_tokens: as in the nodes' settings.
-        channel: over which tensor groups add up their results; also of a pipeline over MLX's ring.
+        channel: for the all-reduce of tensor groups; also of a pipeline over MLX's ring.
         micro_batches: number of micro-batches in flight for which J is computed.
     """
 
@@ -219,7 +219,7 @@ def strategy_of(stages: Sequence[Sequence[int]]) -> Strategy:
 def memory_in_turn(
     card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int
 ) -> tuple[SeatMemory, ...]:
-    """Memory of each seat. If a node has several seats, each has free what the earlier ones leave."""
+    """Memory of each seat. If a node has several seats, each sees the memory that the earlier ones leave."""
     by_id = {node.node_id: node for node in nodes}
     free = {node.node_id: node.memory_free_bytes for node in nodes}
     out: list[SeatMemory] = []

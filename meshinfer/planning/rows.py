@@ -1,4 +1,4 @@
-"""Dynamic programming over cuts: a *row* has the least J of a pipeline with blocks `[0, p)`, for each position p.
+"""Dynamic programming over cuts: a *row* has the minimum J of a pipeline with blocks `[0, p)`, for each position p.
 
 One more stage turns a row into the next:
 
@@ -102,7 +102,7 @@ def least_ends(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> list[int]:
 
 
 def joined(row: Row, rest: Row) -> int:
-    """Least J of a pipeline that `row` starts and `rest` completes, without the hop between them."""
+    """Minimum J of a pipeline that `row` starts and `rest` completes, without the hop between them."""
     return min(map(add, row, rest))
 
 

@@ -22,11 +22,11 @@ MAX_REFUSALS_PER_NODE = 16
 MAX_DECLINED = 8
 """Number of unused nodes, fastest first, for which the preview says how they would slow down the plan."""
 PLACES_TRIED = 2
-"""Number of places in the pipeline, those with the least link time first, at which an unused node is tried."""
+"""Number of positions in the pipeline, those with the least link time first, at which an unused node is tried."""
 
 
 def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
-    """Unused nodes that would slow down the chosen plan, each tried at its best place in it."""
+    """Unused nodes that would slow down the chosen plan, each tried at its best position in the pipeline."""
     if chosen.placement.channel != DIRECT:  # `problem` has direct channels, and other nodes may offer no others
         return ()
     used = set(chosen.placement.node_ids)
@@ -38,7 +38,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     idle.sort(key=lambda index: (problem.host(index).run[-1], index))
     out: list[Declined] = []
     assert chosen.prediction is not None
-    # With a node more, the bottleneck can only fall. If the node does not help, it stays about the same.
+    # With one more node, the bottleneck can only fall. If the node does not help, it stays about the same.
     position = {bound: place for place, bound in enumerate(problem.bounds)}
     ends = [(position[seat.start], position[seat.end]) for seat in chosen.placement.seats]
     level = float(max(host.chunk_cost(*each) for host, each in zip(order, ends, strict=True)))

@@ -25,7 +25,7 @@ class Workload:
     output_tokens: Annotated[int, between(1, 2**31 - 1)] = 256
     objective: Objective = "latency"
     draft: OptionalModelId = ""
-    """A small model that guesses tokens on the node of the first stage. Empty: none."""
+    """A small model for speculative decoding, on the node of the first stage. Empty: none."""
 
     @property
     def pool_tokens(self) -> int:

@@ -200,7 +200,7 @@ class NodeCard:
     coordinate: Coordinate | None = None
     """Network coordinate, to estimate links that are not measured. None in a mesh small enough to measure all."""
     warning: Annotated[str, sized(0, 256)] = ""
-    """A problem on this node that a person has to solve, as text. Empty if there is none."""
+    """A problem on this node that a user has to solve, as text. Empty if there is none."""
     draining: bool = False
     """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
     blocked: Annotated[tuple[WireNodeId, ...], sized(0, 16)] = ()
@@ -259,8 +259,8 @@ class NodeCard:
 
     @property
     def substance(self) -> NodeCard:
-        """The card without counters, load, coordinate, transfers and disk space, which change all the time. A change of the
-        rest is news.
+        """The card without counters, load, coordinate, transfers and disk space, which change all the time. Any other change
+        is announced at once.
         """
         seats = tuple(seat.substance for seat in self.seats)
         counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}

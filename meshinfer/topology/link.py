@@ -38,7 +38,7 @@ class Link:
     bandwidth_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """0: not measured."""
     loss: Annotated[float, between(0, 1)] = 0.0
-    """Share of the last probes that had no answer within their deadline."""
+    """Share of the last probes that had no reply within their deadline."""
     age_seconds: Annotated[float, finite(0)] = 0.0
     """Time since the last measurement, on the source's own clock, at the moment when the link was sent."""
     channel_rtt_seconds: Annotated[float, between(0, 3600)] = 0.0

@@ -21,7 +21,7 @@ ChannelKind = Literal["libp2p", "mlx-ring", "mlx-jaccl"]
 DIRECT: Final = "libp2p"
 """TLS connections between runners. Placements of the first release call them so, and their ids depend on it."""
 RING: Final = "mlx-ring"
-"""MLX adds up the results of a tensor group, over connections of its own between neighbouring ranks. Not encrypted."""
+"""MLX runs the all-reduce of a tensor group, over connections of its own between neighbouring ranks. Not encrypted."""
 JACCL: Final = "mlx-jaccl"
 """The same over RDMA on Thunderbolt cables between Macs."""
 
@@ -67,7 +67,7 @@ class Placement:
     draft: OptionalModelId = ""
     """The draft model, which the node of the first stage runs as well. Empty: none."""
     activations: ActivationEncoding = "exact"
-    """How they are encoded between stages. Sums within a tensor group and sampled tokens are always exact."""
+    """How they are encoded between stages. All-reduces within a tensor group and sampled tokens are always exact."""
     is_fixed: bool = field(default=False, compare=False)
     """A user chose its nodes, layers, strategy or objective, so it is not moved for speed. Not part of the id."""
     engine: EngineName = DEFAULT_ENGINE

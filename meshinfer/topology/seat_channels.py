@@ -24,7 +24,8 @@ from meshinfer.topology.placement import RING, Placement
 ChannelRole = Literal["activations", "samples", "origin", "sums"]
 """Purpose of a channel.
 
-activations: stage → next stage. samples: last stage → first stage. sums: between the members of a group, both ways.
+activations: stage → next stage. samples: last stage → first stage. sums: all-reduce between the members of a group,
+both ways.
 origin: an origin's agent → first or last stage.
 """
 

@@ -179,7 +179,7 @@ def test_degraded_link_is_logged_once_and_shown(caplog: pytest.LogCaptureFixture
 
     with caplog.at_level(logging.WARNING):
         measure(networks.truth, scenario, own_host=networks.own_host)
-    lines = [record for record in caplog.records if "worse than half" in record.getMessage()]
+    lines = [record for record in caplog.records if "less than half its best" in record.getMessage()]
     assert len(lines) == 2  # one from each end, for its own direction
 
 

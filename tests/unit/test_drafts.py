@@ -52,7 +52,7 @@ def test_a_node_may_have_no_room_for_the_draft_model():
 
 def test_models_that_cannot_drop_guesses_have_no_draft():
     window = replace(LARGE, layers=(*LARGE.layers[1:], replace(LARGE.layers[0], kv_tokens_limit=512)))
-    with pytest.raises(BadInput, match="cannot drop tokens"):
+    with pytest.raises(BadInput, match="cannot be truncated"):
         with_draft(window, SMALL)
     with pytest.raises(BadInput, match="its own draft"):
         with_draft(LARGE, LARGE)

@@ -27,7 +27,7 @@ def test_repeated_tokens_are_dropped_and_a_gap_is_an_error(indices: list[int]) -
     for index in indices:
         before = len(log.emitted)
         if index > before:
-            with pytest.raises(PeerLost, match=f"token {before} of the answer is missing: token {index} came"):
+            with pytest.raises(PeerLost, match=f"token {before} of the response is missing: token {index} came"):
                 log.accept(token(index))
         else:
             assert log.accept(token(index)) == (index == before)

@@ -5,7 +5,7 @@ The algorithm is Vivaldi (Dabek, Cox, Kaashoek, Morris, "Vivaldi: A Decentralize
 along its spring, and further if the peer is surer of its own position. The refinements are those of Ledlie, Gardner and
 Seltzer, "Network Coordinates in the Wild", NSDI 2007, which serf also uses:
 
-- a *median* over the last three round trips to each node: a single late answer would throw the node far off;
+- a *median* over the last three round trips to each node: a single late reply would throw the node far off;
 - an *adjustment* by the model's mean recent error;
 - *gravity*, a weak pull towards the origin: without it all coordinates drift away together;
 - a *height* for the delay of the access link, which Euclidean distance cannot express. Between laptops it is mostly
@@ -165,7 +165,7 @@ class OwnCoordinate:
     """Publishes this node's network coordinate on its card, for planners that use links which no node measures.
 
     In a mesh where every pair is measured it would only make cards longer, so it is published only in a larger one.
-    `coordinates` computes it from round trips.
+    `Coordinates` computes it from round trips.
     """
 
     def __init__(self, own_card: OwnCard, rng: random.Random) -> None:

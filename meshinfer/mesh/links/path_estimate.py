@@ -101,10 +101,10 @@ class Path:
     failures: int = 0
     """Consecutive failed probes."""
     doubts: int = 0
-    """Consecutive bandwidth measurements that left a doubt. They delay the next one: an unstable link must not use up
+    """Consecutive bandwidth measurements that were inconclusive. They delay the next one: an unstable link must not use up
     the budget."""
     rtt_doubts: int = 0
-    """Consecutive round-trip probes that left a doubt; between busy machines no two agree."""
+    """Consecutive round-trip probes that were inconclusive; between busy machines no two agree."""
 
     @property
     def works(self) -> bool:

@@ -41,7 +41,7 @@ EARLY_BURSTS_SECONDS = {1: 20.0, 2: 60.0}
 machine is busy: 10 Mbit/s were measured on links of 40. Without these, such a figure would stand for ten minutes."""
 OTHERS_BURSTS_SECONDS = 3600.0
 DOUBT_SECONDS = 10.0
-"""Delay of the next sample after one that disagrees with the others; doubled each time the doubt remains."""
+"""Delay of the next sample after one that disagrees with the others; doubled while the samples still disagree."""
 MAX_PATHS = 4
 """Paths per link. A laptop has Ethernet, Wi-Fi, and perhaps a Thunderbolt bridge or a virtual network."""
 

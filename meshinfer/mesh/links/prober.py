@@ -10,7 +10,7 @@ Each link is published by its source. The rate at which bytes *arrive* is known 
 reports it to the source. The end with the lower id chooses the pair of addresses, since it has measured all of them;
 its reports name the pair, so both ends and their runners use the same one.
 
-`link_plan` decides what to probe when, and `path_estimate` and `link_state` evaluate the samples. `probe_offers`
+`probe_plan` decides what to probe when, and `path_estimate` and `state` evaluate the samples. `probe_offers`
 answers the probes of other nodes. `far_links` handles links to nodes that are not neighbours.
 """
 
@@ -234,7 +234,7 @@ class LinkProber:
                     logging.INFO if was_degraded else logging.WARNING,
                     "the link to %s %s: %s/s, round trip %s",
                     self._topology().called(peer),
-                    "has recovered" if was_degraded else "has become worse than half its best",
+                    "has recovered" if was_degraded else "has degraded to less than half its best performance",
                     format_bytes(state.current.bandwidth_out.value),
                     format_seconds(state.current.rtt.value),
                 )
@@ -268,7 +268,7 @@ class LinkProber:
         request = encode(LinkProbe(self._channels.certificate_der, bulk_bytes))
         try:
             granted = decode(LinkProbeOffer, await self._transport.call(peer, LINK_PROBE, request, CALL_SECONDS))
-        except MeshinferError as error:  # says nothing about the path
+        except MeshinferError as error:  # this is no evidence about the path
             log.debug("%s cannot be probed now: %s", peer, error)
             state.not_before = trio.current_time() + REFUSED_SECONDS * self._rng.uniform(0.5, 1.5)
             return None

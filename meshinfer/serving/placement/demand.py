@@ -1,4 +1,4 @@
-"""Adapts the number of a model's instances to its requests.
+"""Scales the number of a model's instances with demand.
 
     requests queue, and the model fits again on other nodes    another instance is placed
     that instance has been idle for a minute                   it is freed
@@ -34,10 +34,10 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
 QUEUE_SECONDS = 3.0
-"""How long requests must have waited for a place before another instance is placed. Raising it makes crowds wait; lowering
-it loads models for queues that a short answer ends."""
+"""How long requests must have waited for a slot before another instance is placed. Raising it lengthens queues; lowering
+it loads models for queues that would have drained soon."""
 RETRY_SECONDS = 30.0
-"""Least time between two tries for the same model: there may be no memory for another instance."""
+"""Minimum interval between attempts for the same model: there may be no memory for another instance."""
 CALL_SECONDS = 2.0
 SPARE_SECONDS = 60.0
 """How long an additional instance may be idle. Raising it keeps the memory from other models."""
@@ -45,13 +45,13 @@ SPARE_SECONDS = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """Since when an instance has been idle or has had a queue; None if it has not."""
+    """Start of an instance's idle period and of its queueing; None if there is none."""
 
     idle_since: float | None = None
     queue_since: float | None = None
 
     def seen(self, sessions: int, places: int, now: float) -> Use:
-        """The use at `now`, when `sessions` run or wait for `places`."""
+        """The usage at `now`, when `sessions` run or wait for `places`."""
 
         def since(before: float | None) -> float:
             return now if before is None else before
@@ -97,7 +97,7 @@ class Demand:
                 try:
                     await self._this_node.mesh.call(decides, KEEP_LOADED, encode(wish), CALL_SECONDS)
                 except MeshinferError as error:
-                    log.info("%s stays loaded as its nodes say: %s", model_id, error)
+                    log.info("the keep-alive of %s could not be set: %s", model_id, error)
 
     async def _on_wish(self, _peer: NodeId, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -181,12 +181,12 @@ class Demand:
         try:
             added = await self._planner.see(await self._planner.place(ask))
         except MeshinferError as error:
-            log.info("requests for %s queue, and it cannot be placed again: %s", placement.model_id, error)
+            log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)
             return
-        log.info("requests for %s queue: it is loaded on further nodes", placement.model_id)
+        log.info("requests for %s are queued: loading another instance", placement.model_id)
         self._added.add(added.instance_id)
 
     async def _free(self, instance: Instance) -> None:
-        log.info("%s is idle: its memory is freed", instance.placement.model_id)
+        log.info("%s is idle: unloading it", instance.placement.model_id)
         with suppress(UnknownInstance):  # another node was faster
             await self._planner.delete(instance.instance_id, is_automatic=True)

@@ -47,7 +47,7 @@ client often asks another model right after a response."""
 EVICT_SECONDS = 10.0
 """Timeout for an eviction: the runners of all nodes have to exit, and the cards have to show the free memory."""
 EVICTION_ROUNDS = 3
-"""Tries to place a model while others take or free memory. After the last, the request waits for the other models."""
+"""Attempts to place a model while others take or free memory. After the last, the request waits for the other models."""
 POLL_SECONDS = 0.05
 
 
@@ -58,7 +58,9 @@ class MemoryInUse(NoRoom):
         self.instances = instances
         self.models = frozenset(each.placement.model_id for each in busy)
         names = ", ".join(sorted(self.models))
-        super().__init__(f"{model_id} needs the memory of {names}, which is in use", do="try again when that is idle")
+        super().__init__(
+            f"{model_id} needs the memory of {names}, which is in use", do="try again when that model is idle"
+        )
 
 
 class PinnedInTheWay(NoRoom):
@@ -67,7 +69,9 @@ class PinnedInTheWay(NoRoom):
     def __init__(self, model_id: ModelId, instances: Sequence[Instance]) -> None:
         self.instances = instances
         names = ", ".join(sorted({each.placement.model_id for each in instances}))
-        super().__init__(f"{model_id} does not fit beside the pinned {names}", do="unload that, or add a node")
+        super().__init__(
+            f"{model_id} does not fit beside the pinned {names}", do="unload the pinned model, or add a node"
+        )
 
 
 def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
@@ -113,7 +117,7 @@ class Eviction:
     # --- the origin -----------------------------------------------------------------------------
 
     async def place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None = None) -> Placed:
-        """Place the first of `asks` that fits. They ask for the same model, and for less and less memory.
+        """Place the first of `asks` that fits. They ask for the same model, with decreasing memory.
 
         Args:
             asks: at least one.
@@ -146,7 +150,7 @@ class Eviction:
                 with suppress(NoRoom):
                     return await self._place(found[0])
                 await trio.sleep(NEWS_SECONDS)  # the planner's view differs from this node's
-            # If only this node finds that it fits, a node may be silent. The next round knows that, and evicts elsewhere.
+            # If the planner rejects what fits in this view, a node may be unresponsive. The next round evicts elsewhere.
             may_evict_elsewhere = found and before and rounds_left
             if self._holders(model_id) != before or may_evict_elsewhere:
                 continue
@@ -162,7 +166,7 @@ class Eviction:
         return await self._place(asks[-1])
 
     def _evictable(self, model_id: ModelId) -> list[Instance]:
-        """Instances that may have to make way for a model: outdated ones, and those of models that no node pins."""
+        """Instances that may be evicted for a model: outdated ones, and those of models that no node pins."""
         pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
         return [each for each in self._others(model_id) if each.placement.model_id not in pinned or is_outdated(each)]
 
@@ -171,9 +175,10 @@ class Eviction:
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
     async def _victims(self, asks: Sequence[Place], sparing: int | None = None) -> tuple[Place, list[Instance]] | None:
-        """One of `asks` that fits without some idle instances, and those instances. None if none fits even so.
+        """One of `asks` that fits after evictions, and the idle instances to evict. None if evictions do not help.
 
-        The first `sparing` of `asks` (by default all) are all good enough: no instance is evicted only for a larger one of them.
+        The first `sparing` of `asks` (by default all) are equally acceptable: no instance is evicted only to get a
+        larger one.
 
         Raises:
             MemoryInUse: one fits only without busy instances.
@@ -221,7 +226,7 @@ class Eviction:
         return replace(preview, evicts=models) if preview.plans else preview
 
     async def _shortage(self, ask: Place) -> NoRoom | None:
-        """The error that says how much memory `ask` lacks even after all evictions; None if memory is not the reason."""
+        """The error that reports how much memory `ask` lacks even after all evictions; None if memory is not the reason."""
         if ask.placement is not None:
             return None
         evicted = self._evictable(ask.model_id)
@@ -241,7 +246,7 @@ class Eviction:
             MemoryInUse: one of them has become busy.
         """
         for victim in victims:
-            log.info("%s is idle and makes way for %s", victim.placement.model_id, for_model)
+            log.info("evicting the idle model %s to load %s", victim.placement.model_id, for_model)
             answer = await self._ask(victim, EVICT)
             if answer is not None and not answer.is_idle:
                 raise MemoryInUse(for_model, victims, [victim])
@@ -279,7 +284,7 @@ class Eviction:
         return chosen
 
     async def _idle_times(self, instances: Sequence[Instance]) -> dict[InstanceId, IdleTime]:
-        """Omits instances whose first stage does not know eviction."""
+        """Omits instances whose first stage does not support eviction."""
         found: dict[InstanceId, IdleTime] = {}
 
         async def ask(instance: Instance) -> None:
@@ -308,7 +313,7 @@ class Eviction:
     # --- pools of pinned models -----------------------------------------------------------------
 
     def _oversized(self, instances: Sequence[Instance]) -> list[Instance]:
-        """Those of `instances` whose pool is larger than one usual context needs."""
+        """The instances whose pool is larger than one usual context needs."""
         return [each for each in instances if self._smallest(each.placement) != each.placement]
 
     async def _shrink(self, instance: Instance) -> None:

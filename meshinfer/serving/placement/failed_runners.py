@@ -6,7 +6,7 @@
     after a success   the failures are forgotten
 
 Without the back-off, a runner that crashes at its first step would load its layers once a second for as long as clients
-ask. An error that another try cannot change (a damaged file, a full disk) needs none: each client gets it at once, and
+ask. An error that a retry cannot fix (a damaged file, a full disk) needs none: each client gets it at once, and
 someone may repair the cause at any moment.
 """
 
@@ -18,15 +18,15 @@ from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.serving.instances import Instance
 
 LASTING_ERRORS = frozenset({"corrupt_model", "bad_input", "no_room"})
-"""Error codes for which another try on the same node is useless."""
+"""Error codes for which a retry on the same node is useless."""
 FAILURES_BEFORE_ELSEWHERE = 2
 """After this many failures the seat goes to another node, if one can take it."""
 REST_SECONDS = 0.5
-"""The back-off is this times 2 to the power of the number of failures. An answer that has begun waits up to 8 s for a
+"""The back-off is this times 2 to the power of the number of failures. A response in progress waits up to 8 s for a
 repair, so it survives the first two."""
 LONGEST_REST_SECONDS = 16.0
 """Upper bound of the back-off. The other nodes keep their layers for 20 s (`seats.ledger.WARM_SECONDS`); after a longer
-back-off all of them would have to load again for each try."""
+back-off all of them would have to load again for each attempt."""
 SERVED_SECONDS = 60.0
 """A seat that has run steps, and whose last failure is this long ago, has succeeded. This is almost four times the
 longest back-off, so the seat was in use for most of it."""
@@ -56,7 +56,7 @@ class BackOff:
     error: str
     """The error of the last failure."""
     seconds: float
-    """Time until the next try."""
+    """Time until the next attempt."""
 
 
 class FailedRunners:

@@ -1,4 +1,4 @@
-"""Chooses among the instances of a model for a request: it prefers one that is ready, has read the prompt, or is least busy."""
+"""Chooses among the instances of a model for a request: it prefers one that is ready, has the prompt cached, or is least busy."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from meshinfer.serving.this_node import ThisNode
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """What an answer that has begun requires of an instance to continue there."""
+    """The requirements for resuming a response on an instance."""
 
     model_digest: str
     """The digest of the weights that began it. Other weights cannot continue it."""
     least_tokens: int
     """The pool that it needs. A smaller one has to grow first."""
     instance: Instance | None = None
-    """Where it ran last. If that was deleted, the answer ends."""
+    """Where it ran last. If that was deleted, the response ends."""
 
     def fits(self, instance: Instance) -> bool:
         return instance.placement.pool_tokens >= self.least_tokens
@@ -59,11 +59,11 @@ class InstanceChoice:
         return tokens + self._tokens[instance.instance_id] if has_slot else tokens
 
     def _busyness(self, instance: Instance) -> float:
-        """Sessions that run or wait, per place. Other nodes' counts arrive up to some seconds late, own ones at once."""
+        """Sessions that run or wait, per slot. Other nodes' counts arrive up to some seconds late, own ones at once."""
         return max(instance.sessions, self._requests[instance.instance_id]) / instance.placement.concurrency
 
     def has_place_elsewhere(self, instance: Instance) -> bool:
-        """Whether requests wait at this instance while another one of its model has a free place."""
+        """Whether requests wait at this instance while another one of its model has a free slot."""
         placement = instance.placement
         known = {each.instance_id: each for each in self._this_node.instances_of(placement.model_id)}
         here = known.pop(instance.instance_id, None)
@@ -94,7 +94,7 @@ class InstanceChoice:
                 begun is not None and instance.placement.model_digest != begun.model_digest,
                 instance.placement.pool_tokens < tokens or (begun is not None and not begun.fits(instance)),
                 order[instance.state],
-                # It may have kept the caches of an answer that has begun.
+                # It may still hold the KV cache of a response in progress.
                 begun is None or begun.instance is None or instance.instance_id != begun.instance.instance_id,
                 instance.instance_id != warm or self._busyness(instance) >= 1,
                 self._busyness(instance),
@@ -105,23 +105,23 @@ class InstanceChoice:
 
 
 BLOCK_TOKENS = 64
-"""Beginnings are remembered in steps of this length."""
+"""Prefixes are tracked in blocks of this length."""
 MOST_BLOCKS = 16384
 """A million tokens, in some 2 MB. The caches of all instances together rarely hold more."""
 
 
 class WarmInstances:
-    """Remembers which instance has read the beginning of a prompt, so that the next turn of a chat finds its caches there. Pure.
+    """Tracks which instance has prefilled each prompt prefix, so that the next turn of a chat hits its prefix cache. Pure.
 
     Only this node's own requests count: a client usually asks the same node again.
     """
 
     def __init__(self) -> None:
         self._instances: OrderedDict[int, InstanceId] = OrderedDict()
-        """By the digest of a prompt's beginning; the latest use last."""
+        """Keyed by the digest of a prompt prefix, least recently used first."""
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
-        """Call this when `instance_id` has read these tokens."""
+        """Call this when `instance_id` has prefilled these tokens."""
         for beginning in _beginnings(model_id, token_ids):
             self._instances[beginning] = instance_id
             self._instances.move_to_end(beginning)
@@ -129,7 +129,7 @@ class WarmInstances:
             self._instances.popitem(last=False)
 
     def find(self, model_id: ModelId, token_ids: Sequence[int]) -> InstanceId | None:
-        """The instance that has read the longest beginning of these tokens."""
+        """The instance that has prefilled the longest prefix of these tokens."""
         found = None
         for beginning in _beginnings(model_id, token_ids):
             if beginning not in self._instances:
@@ -139,7 +139,7 @@ class WarmInstances:
 
 
 def _beginnings(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:
-    """A digest of each beginning that consists of whole blocks, the shortest first."""
+    """A digest of each prefix that consists of whole blocks, the shortest first."""
     digest = hash(model_id)
     for start in range(0, len(token_ids) - BLOCK_TOKENS + 1, BLOCK_TOKENS):
         digest = hash((digest, *token_ids[start : start + BLOCK_TOKENS]))

@@ -1,4 +1,4 @@
-"""What the mesh would lose with each node, from this node's view. Computed in a thread: a large mesh takes seconds."""
+"""Single points of failure in this node's view of the mesh. Computed in a thread: a large mesh takes seconds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshinfer.serving.this_node import ThisNode
 
 
 async def losses_now(this_node: ThisNode) -> MeshLosses:
-    """What would be lost with each node that cannot be spared, and what is lost."""
+    """The single points of failure, and the layers that are lost already."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
     cards: dict[ModelId, ModelCard] = {}
     stored = (held for node in topology.nodes for held in (*node.models, *node.parts, *node.rank_parts))

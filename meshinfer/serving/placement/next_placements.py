@@ -139,12 +139,12 @@ class NextPlacements:
         by_id = self._this_node.mesh.topology().by_id
         each = "; ".join(
             f"its runner failed {backoff.failures} times on {by_id[backoff.node_id].name}, and no other node can take "
-            f"that seat{f' ({backoff.error})' if backoff.error else ''}"
+            f"its layers{f' ({backoff.error})' if backoff.error else ''}"
             for backoff in backoffs
             if backoff.node_id in by_id
         )
         return NoRoom(
-            each[:1500], do=f"next try in {max(1, math.ceil(backoffs[0].seconds))} s; look at `meshinfer status`"
+            each[:1500], do=f"next attempt in {max(1, math.ceil(backoffs[0].seconds))} s; check `meshinfer status`"
         )
 
     async def _candidates(
@@ -231,7 +231,7 @@ def satisfies(placement: Placement, ask: Place) -> bool:
         return False
     if ask.placement is not None:
         return placement == ask.placement
-    # A person who changes a placement may want to free memory, or to separate ranks that a repair has put on one node.
+    # A user who changes a placement may want to free memory, or to separate ranks that a repair has put on one node.
     reserved, wanted = ((each.context_tokens, each.concurrency) for each in (placement, ask.workload))
     if ask.replaces and (
         reserved != wanted or len({(s.node_id, s.start) for s in placement.seats}) < len(placement.seats)

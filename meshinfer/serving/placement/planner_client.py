@@ -59,7 +59,7 @@ from meshinfer.wire.requests import NotReady, Waiting
 log = logging.getLogger(__name__)
 
 PLACE_TIMEOUT_SECONDS = 10.0
-"""Timeout for a planner's answer. It covers fetching a model card from a peer and leasing a few candidates, each
+"""Timeout for a planner's reply. It covers fetching a model card from a peer and leasing a few candidates, each
 bounded by the call timeout. If the planner dies, the call ends sooner."""
 LOAD_WAIT_SECONDS = 20.0
 """How long an explicit load waits for busy models. Unlike a request, it shows no progress meanwhile."""
@@ -107,8 +107,8 @@ class PlannerClient:
             waiting: called with the progress while this waits.
             avoid: nodes that the instance should not use.
             tokens: the pool size that the request needs. A new instance has it. A running one that has it is preferred.
-            begun: what an answer that has begun requires. An instance that meets it is preferred.
-            warm: the instance that has read the beginning of the prompt. It is preferred unless it is full.
+            begun: the requirements for resuming a response. An instance that meets it is preferred.
+            warm: the instance that has prefilled a prefix of the prompt. It is preferred unless it is full.
 
         Raises:
             UnknownModel, NoRoom, BadInput, PeerLost: the planner's error.
@@ -210,7 +210,7 @@ class PlannerClient:
         others = (each for each in self._this_node.instances_of(model_id) if each.instance_id != instance.instance_id)
         has_other = any(each.state == "ready" and not self._local_planner.is_deleted(each) for each in others)
         if self._local_planner.is_unloaded(instance) and not has_other:
-            raise Refused(f"{instance.placement.model_id} was unloaded", do="ask again to have it loaded again")
+            raise Refused(f"{instance.placement.model_id} was unloaded", do="send the request again to reload it")
 
     async def place(self, ask: Place) -> Placed:
         """Have the elected planner place an instance. If it does not answer, ask the next one."""
@@ -272,4 +272,4 @@ def _failure_of(instance: Instance) -> MeshinferError:
     if instance.error_code in LASTING_ERRORS:
         return ERRORS_BY_CODE[instance.error_code](f"{what}: {instance.error}")
     why = instance.error or "a node was lost meanwhile"
-    return PeerLost(f"{what}: {why}", do="look at `meshinfer status`, then try again")
+    return PeerLost(f"{what}: {why}", do="check `meshinfer status`, then try again")

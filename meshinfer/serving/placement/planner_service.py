@@ -9,7 +9,7 @@ It computes candidates (`next_placements`), leases every seat of the best one (`
 If one seat refuses, the others are released and the next candidate is tried. Any node may be elected at any time, and
 two nodes may both consider themselves elected for a moment: leases make that safe.
 
-The planner answers once. Whether to ask again is for the caller, who learns the reason from the answer:
+The planner never retries. The caller decides that from the reply:
 
     Placed                  the instance exists, or is being loaded
     NoRoom                  there is no memory for it now
@@ -18,7 +18,8 @@ The planner answers once. Whether to ask again is for the caller, who learns the
     PeerLost                this node cannot plan now: ask the next one
 
 A broken instance is placed again as its next epoch. Seats whose layers are still in memory stay where they are, and
-nodes whose runner failed repeatedly are left out. If an instance is deleted while it is being placed, the placing ends.
+nodes whose runner failed repeatedly are left out. If an instance is deleted while it is being placed, the placement is
+aborted.
 
 After a resume from suspend, a node waits before planning: its connections are stale, so live peers look dead. Otherwise
 it would place on itself alone what the others have already repaired.
@@ -73,12 +74,12 @@ from meshinfer.wire.messages import (
 log = logging.getLogger(__name__)
 
 MAX_PLANNINGS = 4
-"""How often one placing is planned, each time with what the last plan has shown. Two laptops that are suspended at the
+"""Maximum planning rounds for one placement, each using the failures of the last. Two laptops that are suspended at the
 same time take two plans, and so do two models that are requested within 0.1 s. If it takes more, this node's view is too
 old to plan with."""
 LOAD_AHEAD_SECONDS = 15.0
 """How long the old epoch continues while the seats of a leaving node are loaded elsewhere. If loading takes longer, it
-is completed in the new epoch, and running answers pause."""
+is completed in the new epoch, and running responses pause."""
 RESUME_POLL_SECONDS = 0.1
 """Interval at which a resuming node checks whether it may plan again."""
 NEWS_SECONDS = 0.3
@@ -104,7 +105,7 @@ class PlannerService:
         self._calls = SeatCalls(this_node, seats)
         self._candidates = NextPlacements(this_node)
         self._planning = Locks[ModelId]()
-        """One placing of a model at a time."""
+        """Serialises the placement of each model."""
         this_node.transport.serve(PLACE, self._on_place)
 
     async def preview(
@@ -264,7 +265,7 @@ class PlannerService:
         return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
 
     async def release(self, superseded: Instance) -> None:
-        """Free the seats of an epoch that a newer one has replaced. Its answers then continue in the newer one."""
+        """Free the seats of an epoch that a newer one has replaced. Its responses then continue in the newer one."""
         placement = superseded.placement
         ref = SeatRef(superseded.instance_id, superseded.epoch, placement.placement_id, "a newer epoch took its place")
         await self._calls.tell_all(placement.node_ids, RELEASE, ref)
@@ -274,8 +275,8 @@ class PlannerService:
     ) -> tuple[dict[NodeId, int], tuple[NodeId, ...]]:
         """Free an instance on every node. Returns the bytes that each node freed, and its nodes that did not confirm.
 
-        All nodes with an open connection are told, since a repair that is under way may have leases on any of them. To
-        connect to a thousand others would cost too much. The elected planner is told too, and releases those leases.
+        All nodes with an open connection are notified, since a repair that is under way may have leases on any of them. To
+        connect to a thousand others would cost too much. The elected planner is notified too, and releases those leases.
         """
         deletion = Deletion(instance.instance_id, instance.epoch, is_automatic)
         holders = set(instance.placement.node_ids)
@@ -317,10 +318,10 @@ class PlannerService:
         """Place the next epoch of the first of `running` as `ask` says, and delete the others.
 
         The others are deleted when there is a plan. The first one stays loaded until all nodes have promised the memory, and its
-        answers go on in the new epoch.
+        responses go on in the new epoch.
 
         Raises:
-            NoRoom, BadInput: it cannot be placed, even without `running`. What runs stays.
+            NoRoom, BadInput: it cannot be placed, even without `running`. Running instances are unaffected.
         """
         first, *others = running
         info = await self._this_node.model_cards.get(ask.model_id)
@@ -345,7 +346,7 @@ class PlannerService:
             found = await self._candidates.best_first(ask, card, instance_id, old, silent)
             if found[0] or old is None or card.draft is None:
                 return found
-            # Without its draft model, the instance serves again, with the same answers.
+            # Without its draft model, the instance serves again, with the same responses.
             return await self._candidates.best_first(ask, replace(card, draft=None), instance_id, old, silent)
 
         fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates)
@@ -355,7 +356,8 @@ class PlannerService:
         """`card` with the draft model that is `wanted`, else with that of the `present` instance, if its files are left.
 
         Raises:
-            UnknownModel, PeerLost: no node has the one that is wanted, or answers. BadInput: it cannot guess for this model.
+            UnknownModel, PeerLost: no node has the one that is wanted, or answers. BadInput: it cannot be this model's
+            draft model.
         """
         had = present.placement.draft if present else ""
         try:
@@ -363,7 +365,7 @@ class PlannerService:
         except (UnknownModel, PeerLost) as error:
             if wanted not in {"", had}:
                 raise
-            log.warning("%s goes on without its draft model: %s", card.model_id, error)
+            log.warning("%s continues without its draft model: %s", card.model_id, error)
             return card
 
     async def _place_best(
@@ -377,11 +379,11 @@ class PlannerService:
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
-        This is a search: each try uses what the failed ones have shown.
+        This is a search: each attempt uses what the failed ones have revealed.
 
             a node does not answer                  new plans without it
             a node has seen a newer epoch           the same plans, in a higher one
-            a node has promised its memory          the next plan; after the last one, new plans when the news is here
+            a node has promised its memory          the next plan; after the last one, new plans once gossip has arrived
             a node knows of an earlier deletion     the same plans, above it; a repair ends
 
         If a node is silent, the next candidate of the same plan would be worse than a new plan: it may put other layers on
@@ -498,7 +500,7 @@ class PlannerService:
         """
         if epoch > LAST_EPOCH:
             self._seats.saw_epoch(instance_id, LAST_EPOCH)
-            raise Refused(f"instance {instance_id} has no epoch left", do="ask again to get another instance")
+            raise Refused(f"instance {instance_id} has no epoch left", do="try again to get another instance")
         placement = candidate.placement
         newest, tried = await self._calls.lease_all(instance_id, epoch, candidate, begun_epoch)
         if tried.succeeded:
@@ -510,7 +512,7 @@ class PlannerService:
             return tried
         keeps = is_repair and not is_void and tried.deletion is None
         ref = SeatRef(instance_id, epoch, placement.placement_id, "its placing failed", keeps)
-        # On nodes that do not hear this, the leases lapse by themselves.
+        # On nodes that miss this call, the leases lapse by themselves.
         await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, ref)
         if keeps and self._seats.is_deleted(instance_id, begun_epoch):  # deleted during that call
             free = replace(ref, keeps_layers=False)

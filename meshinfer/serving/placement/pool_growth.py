@@ -43,7 +43,7 @@ class PoolGrowth:
         """By model, the memory of the nodes at the last request, and the longest context that it holds."""
 
     async def usable_context(self, model_id: ModelId) -> int:
-        """The longest conversation to which the model's pool can grow, if all unpinned models make way.
+        """The longest conversation to which the model's pool can grow, if all unpinned models are evicted.
 
         If the model does not fit beside the pinned ones, this is what it would have without them. If it does not fit at all, it
         is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.

@@ -7,7 +7,8 @@
     `meshinfer unload`, on any node     is deleted
 
 From the start, pinned models are *wanted*, then the remembered ones, the latest first. A wanted model without an instance is
-placed when the mesh has changed since the last try: its nodes may start in any order. An evicted one is no longer wanted.
+placed when the mesh has changed since the last attempt: its nodes may start in any order. An evicted one is no longer
+wanted.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class RememberedLoads:
         """Set when the file has all changes up to now."""
 
     def options_for(self, model_id: ModelId) -> Place | None:
-        """How the user has loaded this model."""
+        """The options with which the user loaded this model."""
         return self._loads.get(model_id)
 
     async def remember(self, ask: Place) -> None:
@@ -132,7 +133,7 @@ class RememberedLoads:
                 await watch.changed()
 
     async def _restore(self, model_id: ModelId, load: Callable[[ModelId], Awaitable[object]]) -> bool:
-        """Returns False if another try may succeed without a change of the mesh."""
+        """Returns False if a retry may succeed without a change of the mesh."""
         if self._this_node.is_draining:
             return True
         try:
@@ -148,7 +149,7 @@ class RememberedLoads:
         return self._this_node.instances_of(model_id)
 
     def _mesh_state(self, model_id: ModelId) -> Hashable:
-        """What decides whether the model can be placed."""
+        """The mesh state that determines whether the model can be placed."""
         holders = self._this_node.model_cards.holders(model_id)
         return frozenset(
             (card.node_id, card.incarnation, card.memory_usable_bytes // MEMORY_STEP_BYTES, holders.get(card.node_id))

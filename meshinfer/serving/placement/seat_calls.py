@@ -48,7 +48,7 @@ class Tried:
     silent: frozenset[NodeId] = frozenset()
     """Nodes that did not answer."""
     is_committed: bool = False
-    """The seats were told to load. This has ended the older epoch's seats, even if the view still shows them."""
+    """The seats were committed. This has ended the older epoch's seats, even if the view still shows them."""
     deletion: Deletion | None = None
     """The deletion that a node reported: it came after this attempt began, which is void."""
     is_stale: bool = False

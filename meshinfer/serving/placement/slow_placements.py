@@ -6,7 +6,7 @@ elected planner predicts it again from these cards and compares it with the best
 - that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report, and
 - sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem.
 
-The move is a new epoch, as in a hand-over, so running answers continue. A placement that a person chose stays.
+The move is a new epoch, as in a hand-over, so running responses continue. A placement that a user chose stays.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 LEAST_GAIN = 1.5
-"""Probes of equal machines differ by up to 1.3. Raising it leaves a slow node its layers if they can only be rebalanced."""
+"""Probes of equal machines differ by a factor of up to 1.3. Raising it prevents moves that would only rebalance layers."""
 MOVE_SECONDS = 10.0
 """Cost of a move besides fetching files: loading layers, and the prefill of running sessions. It doubles with each move."""
 CALM_SECONDS = 3600.0
@@ -107,7 +107,7 @@ class SlowPlacements:
                 try:
                     await self._look_at(instance)
                 except MeshinferError as error:
-                    log.info("%s stays where it is: %s", instance.placement.model_id, error)
+                    log.info("%s cannot be moved: %s", instance.placement.model_id, error)
 
     def _may_move(self, instance: Instance) -> bool:
         if instance.state != "ready" or not instance.sessions or instance.placement.is_fixed:
@@ -141,7 +141,7 @@ class SlowPlacements:
             await self._end_old_epoch(instance, placed.epoch)
 
     async def _end_old_epoch(self, old: Instance, epoch: int) -> None:
-        """Once `epoch` is ready, free `old`. Its running answers would otherwise stay on the slow nodes until they end."""
+        """Once `epoch` is ready, free `old`. Its running responses would otherwise stay on the slow nodes until they end."""
         watch = self._this_node.mesh.changes()
         while True:
             new = next((each for each in self._this_node.instances() if each.instance_id == old.instance_id), None)

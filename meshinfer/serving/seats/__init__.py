@@ -1,1 +1,1 @@
-"""The seats of this node: promised memory, runner processes, their channels, and what the node's card says of them."""
+"""The seats of this node: promised memory, runner processes, their channels, and their reports on the node's card."""

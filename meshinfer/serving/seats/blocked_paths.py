@@ -1,9 +1,9 @@
 """Remembers to which nodes this one cannot open channels although the agents are connected. Pure.
 
-Channels get through wherever an agent can be dialled (`transport.shared_port`). So the other node's firewall or router lets in
-nothing at all, and the agents are connected because the other one dialled. The mesh sees such a path as healthy, and every new
-epoch that uses it would fail like the last one. Therefore this node lists the other one on its card for a while, and planners
-avoid the path if they can.
+Channels can be opened wherever an agent can be dialled (`transport.shared_port`). So the other node's firewall or
+router blocks all incoming connections, and the agents are connected because the other one dialled. The mesh sees such a
+path as healthy, and every new epoch that uses it would fail like the last one. Therefore this node lists the other one
+on its card for a while, and planners avoid the path if they can.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ BLOCKED_SECONDS = 120.0
 """How long a path is avoided after an unanswered dial. Raising it also keeps nodes out of placements that were only too busy to
 answer; lowering it makes more placements wait some seconds for the same firewall."""
 MAX_PATHS = 16
-"""Maximum length of `NodeCard.blocked`. If a node has more blocked paths, someone has to look at its network."""
+"""Maximum length of `NodeCard.blocked`. If a node has more blocked paths, its network needs fixing."""
 
 
 class BlockedPaths:

@@ -25,7 +25,7 @@ from meshinfer.wire.messages import Deletion
 REMEMBERED_EPOCHS = 1024
 """Number of instances that are remembered; each takes about 200 bytes."""
 DELETED_SECONDS = 15.0
-"""How long a deletion counts after it was last told, or an attempt was refused for it. More than the 10 s between two
+"""How long a deletion counts after it was last reported, or an attempt was refused for it. More than the 10 s between two
 repairs of an instance. Raising this keeps nodes longer from using what others have loaded again since."""
 
 
@@ -58,13 +58,13 @@ class _History:
     """The epochs of one instance."""
 
     highest: int = 0
-    """The highest epoch that is used up, here or on another node that told this one."""
+    """The highest epoch that is used up, here or on another node that reported it to this one."""
     deleted: int = 0
     """Attempts that began at this epoch or an older one are void; 0 if the instance was never deleted."""
     deleted_until: float = 0.0
-    """When they are not void any more."""
+    """When these attempts become valid again."""
     is_automatic: bool = False
-    """Of the latest deletion, as in `Deletion`."""
+    """Whether the latest deletion was automatic."""
 
 
 class EpochBook:

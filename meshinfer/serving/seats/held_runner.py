@@ -16,7 +16,7 @@ from meshinfer.wire.runner_control import Heartbeat
 
 GONE_SECONDS = 5.0
 """How long an origin must be out of the view or out of this node's reach before its sessions end. The view takes two to
-three seconds to declare a node dead, and a live node refutes that within five. Raising it wastes computation on answers
+three seconds to declare a node dead, and a live node refutes that within five. Raising it wastes computation on responses
 that no one reads."""
 
 
@@ -32,10 +32,10 @@ class VanishedOrigins:
     """Finds the origins of a runner that have vanished, so that their sessions do not occupy it. Pure.
 
     An origin that dies resets its channels, and the first stage frees its sessions at once. A machine that sleeps or loses
-    its network says nothing: the kernels at both ends keep unsent data for a quarter of an hour, and the kernel of a
-    stopped process even acknowledges everything. Only the mesh knows that such a node is gone. The agent then tells the
-    runner, which ends the channel as if the peer had closed it. Nothing is lost: the origin has the tokens, and reopens its
-    sessions when it is back.
+    its network sends no reset: the kernels at both ends keep unsent data for a quarter of an hour, and the kernel of a
+    stopped process even acknowledges everything. Only the mesh knows that such a node is gone. The agent then notifies
+    the runner, which ends the channel as if the peer had closed it. Nothing is lost: the origin has the tokens, and
+    reopens its sessions when it is back.
     """
 
     _known: dict[NodeId, _Origin] = field(default_factory=dict[NodeId, _Origin])

@@ -34,7 +34,7 @@ class HeldSeat:
     key: SeatKey
     placement: Placement
     begun_epoch: int
-    """The epoch at which the attempt to place its instance began; later tries of that attempt use higher ones."""
+    """The epoch at which the attempt to place its instance began; retries of that attempt use higher ones."""
     promised_bytes: int
     """0 once the seat is cut or failed, and while it is superseded."""
     state: SeatState

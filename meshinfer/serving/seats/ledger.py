@@ -31,7 +31,7 @@ it still has sessions, its seats continue with them until they end or the memory
 A seat can be loaded ahead of its epoch, as epoch 0 (`AHEAD`), while the present epoch continues without it. The commit
 of the next epoch then finds its layers in memory. If no commit uses it, the seat ends after 30 s.
 
-`serving.seats.runner_progress` judges whether a seat's runner still makes progress.
+`serving.seats.runner_progress` detects whether a seat's runner still makes progress.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ AHEAD_SECONDS = 30.0
 before the hand-over is done, a repair uses these layers within a few seconds."""
 UNUSED_SECONDS = 5.0
 """How long an instance that has had no session yet counts as busy: the request that had it placed may still be preparing its
-grammar. Without this, two such requests could evict each other's models for ever."""
+grammar. Without this, two such requests could evict each other's models forever."""
 MISSING_GRACE_SECONDS = 2.0
 """How long a live node's seat may be missing from this node's view: a node repeats its card this soon after a
 change."""
@@ -157,7 +157,7 @@ class SeatLedger:
             placement: the placement that it belongs to.
             need_bytes: memory for its layers, its caches and its runner.
             now: this node's monotonic clock.
-            begun_epoch: the epoch at which this attempt to place the instance began; its later tries use higher ones.
+            begun_epoch: the epoch at which this attempt to place the instance began; its retries use higher ones.
                 0 means the epoch of `key`.
             planner: if given, the promise also ends when this node is lost.
 
@@ -213,7 +213,7 @@ class SeatLedger:
             raise NoRoom(
                 f"its layers need {format_bytes(need_bytes)} and {format_bytes(free)} are free here "
                 f"({format_bytes(need_bytes - free)} short)",
-                do="free memory, or plan again with this node's present numbers",
+                do="free memory, or plan again with this node's current free memory",
             )
         self._epochs.saw(key.instance_id, key.epoch)
         new.lapses_at = new.last_progress_at + self._lease_seconds

@@ -1,4 +1,4 @@
-"""Judges whether a live runner makes progress, by its messages and by their absence. Pure.
+"""Detects whether a live runner makes progress, by its messages and by their absence. Pure.
 
 A runner that dies closes its sockets, so all its neighbours notice. A runner that is frozen or hangs closes nothing,
 and its whole instance waits. Its own agent should detect that before the first stage gives the step up
@@ -6,7 +6,7 @@ and its whole instance waits. Its own agent should detect that before the first 
 
     silent    no message between several checks: no thread of the process runs (stopped, swapped out)
     stuck     several heartbeats report that one step takes far too long: the computing thread hangs
-    waiting   it has sessions but runs no steps: the answer of a neighbour is missing
+    waiting   it has sessions but runs no steps: the reply of a neighbour is missing
     overdue   a fraction of silent or stuck, which is enough if other nodes report a failure as well
 
 A suspended or overloaded machine delays all its processes. So checks and heartbeats that are late themselves do not
@@ -57,7 +57,7 @@ STUCK_FIRST_FLOOR_SECONDS = 3.75
 """The lower bound until the runner has sampled a token: the first steps wait for memory pages, kernels and caches. With
 `STUCK_BEATS`, a hang is detected after 5 s."""
 STUCK_UNMEASURED_SECONDS = 10.0
-"""Limit for the warm-up step, which measures how fast the runner reads a prompt
+"""Limit for the warm-up step, which measures the runner's prefill speed
 (`pipeline.seat_loop.WARM_UP_TOKENS`): five times what a stage of smollm2-135m takes on a slow machine with the
 slowest BLAS that we know."""
 SLOWEST_WARM_UP_BYTES_PER_SECOND = 18e6
@@ -172,8 +172,8 @@ def _allowed_seconds(heartbeat: Heartbeat) -> float:
     """How long the runner's present step may take before it is too long.
 
     A healthy step takes no longer than any of these:
-    - a usual decode step for each prompt token that it reads, or a single one if it samples;
-    - the longest prompt step so far, scaled up if this one reads more tokens. It also bounds the first decode step.
+    - a usual decode step for each token that it prefills, or a single one if it samples;
+    - the longest prefill step so far, scaled up if this one has more tokens. It also bounds the first decode step.
 
     Both grow with the tokens that the step attends to. Any step may also copy the KV cache.
     """

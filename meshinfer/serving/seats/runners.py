@@ -68,7 +68,7 @@ from meshinfer.wire.runner_control import (
 log = logging.getLogger(__name__)
 
 LISTEN_SECONDS = 5.0
-"""From `LoadSeat` until the runner must say where it listens. A spare takes 0.15 s, with four others on two cores."""
+"""From `LoadSeat` until the runner must report its port. A spare takes 0.15 s, with four others on two cores."""
 PROCESS_SECONDS = 20.0
 """The same for a new process, from its start. It takes 1.3 s there, but Python itself may come from a cold disk."""
 SHARE_AFTER_OUT_OF_MEMORY = 0.8
@@ -277,7 +277,7 @@ class SeatRunners:
             await runner.send(FilesStored())
 
     async def _draft_path(self, key: SeatKey, placement: Placement, card: ModelCard) -> Path | None:
-        """The directory of the draft model; None if this seat has none, or its files cannot be had."""
+        """The directory of the draft model; None if this seat has none, or its files are unavailable."""
         if not placement.draft or key.seat_index:
             return None
         # More than was fetched of the model itself: a count that does not grow would mean that the load has stalled.
@@ -291,7 +291,7 @@ class SeatRunners:
         try:
             return await self._this_node.model_path(ModelId(placement.draft), fetched)
         except (MeshinferError, OSError) as error:
-            log.warning("%s goes on without its draft model: %s", placement.model_id, error)
+            log.warning("%s continues without its draft model: %s", placement.model_id, error)
             return None
 
     async def _connect(self, connecting: trio.CancelScope, key: SeatKey, placement: Placement, runner: Runner) -> None:
@@ -398,7 +398,7 @@ class SeatRunners:
         self._nursery.start_soon(self.perform, effects)
 
     async def _await_listening(self, held: HeldRunner) -> None:
-        """Fail the seat if its runner does not say in time where it listens.
+        """Fail the seat if its runner does not report its port in time.
 
         Waits second by second: time in which the machine was suspended counts as one of them at most.
         """

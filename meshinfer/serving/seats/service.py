@@ -126,7 +126,7 @@ class SeatService:
     # --- for planners: over the network, or this node's own ---------------------------------------
 
     async def lease(self, lease: Lease, planner: NodeId) -> LeaseAnswer:
-        """Promise memory for a seat to `planner`. A refusal is an answer, not an error.
+        """Promise memory for a seat to `planner`. A refusal is a normal reply, not an error.
 
         Raises:
             PeerLost: this node is about to leave, so planners must treat it as gone. It still accepts seats whose

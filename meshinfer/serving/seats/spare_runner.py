@@ -23,7 +23,7 @@ LOOK_SECONDS = 1.0
 spare itself."""
 REFILL_SECONDS = 4.0
 """Delay from taking a spare to starting the next. A start uses a core for 2 s, and after a failure the new runner needs
-that core to read all prompts again. Less delay lengthens that pause by 0.5 to 1 s on two cores; more leaves a second
+that core to prefill all prompts again. Less delay lengthens that pause by 0.5 to 1 s on two cores; more leaves a second
 failure on the same node without a spare, which costs 1 s more."""
 
 

@@ -1,4 +1,4 @@
-"""Answers one request: the loop around its attempts, and what one attempt does.
+"""Serves one request: the loop around its attempts, and what one attempt does.
 
     ask for a ready instance ── error ──▶ `Attempts` decides: end, or pause and begin again
       │ instance                    ▲
@@ -7,8 +7,8 @@
       ▼                                                                │
     open a session there, with the log as its prompt, and pass its tokens on ── last token ──▶ done
 
-The log of an answer has its prompt, the generated ids and the seed: enough to continue on any nodes. Sampling depends
-only on the logits and on (seed, index), so the answer continues as it would have. Tokens carry their index: a repeated
+The log of a response has its prompt, the generated ids and the seed: enough to continue on any nodes. Sampling depends
+only on the logits and on (seed, index), so the response continues as it would have. Tokens carry their index: a repeated
 one is dropped, and a missing one is an error. The client only sees a pause.
 """
 
@@ -42,14 +42,14 @@ SILENCE_SECONDS = 1.0
 SILENCE_POLL_SECONDS = 0.1
 """How often the pings are checked once a session has been silent for `SILENCE_SECONDS`."""
 MOVE_SECONDS = 2.0
-"""How long a request waits in a queue before it looks for another instance with a free place, and between two looks.
+"""How long a request waits in a queue before it polls other instances for a free slot, and between polls.
 Nodes announce their number of sessions every 2 s."""
-_ASK_AGAIN = "ask again: the model will be placed on the nodes that are left"
+_ASK_AGAIN = "try again: the model will be placed on the remaining nodes"
 
 
 @dataclass
 class Answering:
-    """One request that entered the mesh at this node, while it is answered."""
+    """One request that entered the mesh at this node, while it is served."""
 
     request: GenerateRequest
     events: EventStream
@@ -64,7 +64,7 @@ class Answering:
         self.attempts = Attempts(self.request)
 
     async def run(self) -> None:
-        """Make attempts until the answer is complete; each continues where the one before ended.
+        """Make attempts until the response is complete; each continues where the one before ended.
 
         Raises:
             MeshinferError: why there is no further attempt.
@@ -131,7 +131,7 @@ class Answering:
         )
 
     async def _end_at_pool_end(self) -> bool:
-        """End an answer whose pool is full and cannot grow, as at the end of its context. False for other answers."""
+        """End a response whose pool is full and cannot grow, as at the end of its context. False for other responses."""
         last = self.attempts.log.instance
         if last is None or not self.attempts.is_at_pool_end:
             return False
@@ -169,12 +169,12 @@ class Answering:
     def _waiting(self, sign: Waiting) -> None:
         if sign.phase != "planning":  # loads and busy models have their own limits on time without progress
             self.progressed()
-        # Once an answer was interrupted, its client sees planning as part of the repair.
+        # Once a response was interrupted, its client sees planning as part of the repair.
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
     async def _run_on(self, instance: Instance) -> bool:
-        """Run the rest of the request on `instance`. Returns False if its pool is full before the answer is complete.
+        """Run the rest of the request on `instance`. Returns False if its pool is full before the response is complete.
 
         Raises:
             PeerLost: the instance broke; the tokens that came until then are in the log.
@@ -221,15 +221,15 @@ class Answering:
     async def _relay(
         self, records: trio.MemoryReceiveChannel[ReceivedRecord], channels: InstanceChannels
     ) -> Literal["stop", "length"]:
-        """Pass tokens on until the answer ends; returns why it ended."""
+        """Pass tokens on until the response ends; returns why it ended."""
         emitted = self.attempts.log.emitted
         nodes = channels.instance.placement.node_ids
-        # This node talks to the first stage and to the last one; it need not reach the stages between them.
+        # This node communicates with the first stage and to the last one; it need not reach the stages between them.
         leads = channels.instance.placement.leads
         ends = {leads[0].node_id, leads[-1].node_id}
         timeout = SILENCE_SECONDS
         look_at = trio.current_time() + MOVE_SECONDS
-        """When to look whether another instance has a free place; infinite once this one has begun with the request."""
+        """When to check whether another instance has a free slot; infinite once this one has admitted the request."""
         while True:
             heard = None
             with trio.move_on_after(timeout):
@@ -250,7 +250,7 @@ class Answering:
             if trio.current_time() >= look_at and not emitted:
                 look_at += MOVE_SECONDS
                 if self.planner.choice.has_place_elsewhere(channels.instance):
-                    raise FreePlaceElsewhere("another instance has a free place")
+                    raise FreePlaceElsewhere("another instance has a free slot")
             if heard is not None:
                 continue
             # A stopped machine keeps its sockets open. A silent session alone proves nothing: another one's long prompt
@@ -262,12 +262,12 @@ class Answering:
         if channels.lost_node is not None:
             self.this_node.mesh.blame(channels.lost_node)
         raise PeerLost(
-            f"the answer broke off after {len(emitted)} tokens: {channels.lost or 'the session was dropped'}",
+            f"the response was interrupted after {len(emitted)} tokens: {channels.lost or 'the session was dropped'}",
             do=_ASK_AGAIN,
         )
 
     async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
-        """Handle one record that `node` sent. Returns why the answer ends with it, or ''."""
+        """Handle one record that `node` sent. Returns why the response ends with it, or ''."""
         match record:
             case Prefilled(waiting=True):
                 self.events.send_nowait(Waiting("queued", 0.0))
@@ -281,10 +281,10 @@ class Answering:
                     raise kind(what)
                 if kind is QueueFull:
                     raise kind(
-                        f"node {self.this_node.called(node)} has a full queue: {what}", do="ask again in a moment"
+                        f"node {self.this_node.called(node)} has a full queue: {what}", do="try again in a moment"
                     )
-                do = _ASK_AGAIN if kind is PeerLost else "ask again in a moment"
-                raise kind(f"node {self.this_node.called(node)} ended the answer: {what}", do=do)
+                do = _ASK_AGAIN if kind is PeerLost else "try again in a moment"
+                raise kind(f"node {self.this_node.called(node)} ended the response: {what}", do=do)
             case Token():
                 if self.attempts.log.accept(record):
                     instance = self.attempts.log.instance

@@ -1,15 +1,15 @@
 """Decides what a request does after an attempt has failed. Pure.
 
-Nothing else retries for a request: planners and runners answer once, and the class of their error is the reason.
+Nothing else retries for a request: planners and runners reply once, and the class of their error is the reason.
 
-    reason of the failure                 a new request               an answer that was interrupted
+    reason of the failure                 a new request               an interrupted response
     ────────────────────────────────────  ──────────────────────────  ─────────────────────────────────
     no memory, or no node with the files  fails                       waits for 8 s
     a busy model has the memory           waits for it                waits for it
-    the queue of the instance is full     fails                       waits for a place
+    the queue of the instance is full     fails                       waits for a slot
     the instance did not become ready     has it placed again; the third time, the reason for that counts
     a node, runner or channel was lost    continues in the next epoch, or on another instance
-    another instance has a free place     moves there
+    another instance has a free slot      moves there
     anything else                         fails
 
 A request also fails if seven attempts in a row bring no token in over ten seconds, and at its time limits (`service`).
@@ -38,16 +38,16 @@ class TokenLog:
     model_digest: str = ""
     """Digest of the weights that generated the tokens."""
     instance: Instance | None = None
-    """The instance that the answer ran on last."""
+    """The instance that the response ran on last."""
 
     def continue_on(self, placement: Placement) -> None:
         """Continue on `placement`. Raises GenerationFailed if another version of the model generated the log."""
         model_digest = placement.model_digest
         if self.emitted and self.model_digest != model_digest:
             raise GenerationFailed(
-                f"the first {len(self.emitted)} tokens of the answer come from version {self.model_digest[:12]} "
+                f"the first {len(self.emitted)} tokens of the response come from version {self.model_digest[:12]} "
                 f"of the model, and only version {model_digest[:12]} is available now",
-                do="ask again; `meshinfer models rm` one of the two versions, so that all nodes have the same",
+                do="remove one of the two versions with `meshinfer models rm`, then try again",
             )
         self.model_digest = model_digest
 
@@ -60,7 +60,7 @@ class TokenLog:
         if token.index < len(self.emitted):
             return False
         if token.index > len(self.emitted):
-            raise PeerLost(f"token {len(self.emitted)} of the answer is missing: token {token.index} came next")
+            raise PeerLost(f"token {len(self.emitted)} of the response is missing: token {token.index} came next")
         self.emitted.append(token.token_id)
         return True
 
@@ -69,24 +69,24 @@ PLACING_TRIES = 3
 """If this many instances in a row do not become ready, the reason of the last one counts. The second may use another node,
 whose files are not damaged. Raising it delays errors that all nodes have."""
 NO_ROOM_SECONDS = 8.0
-"""How long an answer that has begun waits for free memory, with keep-alives to its client. A live node that was
+"""How long a response in progress waits for free memory, with keep-alives to its client. A live node that was
 declared dead refutes that within seconds, and a restarted agent is back in five. A new request fails at once."""
 KEEP_ALIVE_SECONDS = 1.0
 """Interval of keep-alives to the client while a request waits for free memory. It tries again after each, and whenever
-the mesh changes. Also the time between two attempts at a full queue, where each answer that ends frees a place."""
+the mesh changes. Also the time between two attempts at a full queue, where each response that ends frees a slot."""
 MAX_FAILURES = 6
 """This many attempts in a row may end without a token. The next one ends the request, but not before
 `FAILING_SECONDS`."""
 FAILING_SECONDS = 10.0
-"""Least time from the first of those attempts to the failure. While nodes lose sight of each other, as over a stalled
+"""Minimum time from the first of those attempts to the failure. While nodes lose sight of each other, as over a stalled
 link, six repairs can break within two seconds; they agree again within seven (`mesh.view`)."""
 RETRY_SECONDS = 0.15
-"""Back-off, multiplied by the number of failures. News of what broke reaches the view within milliseconds, or within
+"""Back-off, multiplied by the number of failures. A failure reaches the view within milliseconds, or within
 three seconds if a machine has stopped."""
 
 
 class FreePlaceElsewhere(MeshinferError):
-    """The request waits in a queue, and another instance has a free place."""
+    """The request waits in a queue, and another instance has a free slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,20 +94,20 @@ class Pause:
     """The time between two attempts: `seconds`, and then until the mesh changes, at most for `news_seconds`."""
 
     phase: Literal["queued", "repairing"]
-    """What the client is told."""
+    """The phase that is reported to the client."""
     seconds: float
     news_seconds: float = 0.0
 
 
 class Attempts:
-    """The attempts at one request, and the answer so far."""
+    """The attempts at one request, and the response so far."""
 
     def __init__(self, request: GenerateRequest) -> None:
         self.log = TokenLog()
         self.is_interrupted = False
-        """Something was lost since the request came."""
+        """A node, runner or channel was lost since the request arrived."""
         self.is_at_pool_end = False
-        """The answer has filled its pool, and continues when that has grown."""
+        """The response has filled its pool, and continues when that has grown."""
         self.failures = 0
         """Attempts in a row that were interrupted without a token."""
         self._request = request
@@ -119,14 +119,15 @@ class Attempts:
 
     @property
     def tokens(self) -> int:
-        """The context for the prompt and the longest answer."""
+        """The context for the prompt and the longest response."""
         return len(self._request.prompt_ids) + self._request.max_new_tokens
 
     @property
     def least_tokens(self) -> int:
-        """The smallest pool with which the answer can continue.
+        """The smallest pool with which the response can continue.
 
-        Most clients allow far more tokens than they get, so the pool grows with the answer. A measurement must not pause.
+        Most clients allow far more tokens than they get, so the pool grows with the response. A benchmark request must
+        not pause.
         """
         request = self._request
         return len(request.prompt_ids) + len(self.log.emitted) + 1 if request.shares_caches else self.tokens
@@ -137,7 +138,7 @@ class Attempts:
         return min(self.tokens, self.least_tokens + HEADROOM_TOKENS)
 
     def filled_pool(self) -> None:
-        """The session has ended at the end of its pool, before the answer's own limit."""
+        """The session has ended at the end of its pool, before the response's own limit."""
         self.is_at_pool_end = True
         self._no_room_since, self._unready = math.inf, 0
 

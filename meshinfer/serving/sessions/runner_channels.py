@@ -5,7 +5,7 @@ Each (instance, epoch, placement) has two channels, or one if a single seat is b
     origin ──open, cancel──► first stage
     origin ◄────tokens────── last stage
 
-If an answer has to match a grammar, the last stage gets that first, and the session is opened when the grammar is
+If a response has to match a grammar, the last stage gets that first, and the session is opened when the grammar is
 ready.
 
 A lost channel ends all sessions of this origin there at once, usually before gossip reports the dead node. Two faults
@@ -49,7 +49,7 @@ from meshinfer.wire.records import (
 log = logging.getLogger(__name__)
 
 CONNECT_SECONDS = 5.0
-"""Limit for opening both channels. Each takes an offer (a round trip and the runner's answer), a dial, a TLS
+"""Limit for opening both channels. Each takes an offer (a round trip and the runner's reply), a dial, a TLS
 handshake."""
 IDLE_SECONDS = 60.0
 """Unused channels are closed after this time; opening them takes about ten milliseconds."""
@@ -85,9 +85,9 @@ class InstanceChannels:
         self._queues: dict[SessionId, trio.MemorySendChannel[ReceivedRecord]] = {}
         """Exactly the sessions that are open on these channels."""
         self._to_open: dict[SessionId, OpenSession] = {}
-        """Sessions that the first stage has not been told about yet, in order."""
+        """Sessions not yet sent to the first stage, in order."""
         self._grammars: dict[SessionId, UseGrammar] = {}
-        """Grammars that the last stage has not been told about yet."""
+        """Grammars not yet sent to the last stage."""
         self._waiting: dict[SessionId, OpenSession] = {}
         """Sessions that are opened when the last stage has prepared their grammars."""
         self._told: dict[SessionId, list[_ToStage]] = {}
@@ -128,7 +128,7 @@ class InstanceChannels:
         return receive
 
     def end(self, session_id: SessionId, *, cancel: bool) -> None:
-        """Forget a session. With `cancel`, tell the runners, so that every stage frees it."""
+        """Forget a session. With `cancel`, notify the runners, so that every stage frees it."""
         queue = self._queues.pop(session_id, None)
         if queue is not None:
             queue.close()
@@ -158,8 +158,8 @@ class InstanceChannels:
             if gone:
                 self._lose("it has left the mesh", gone[0])
             for instance in this_node.instances():
-                # Only this epoch and placement counts: news of an older epoch is late, and while a newer or a rival one
-                # breaks, this one may continue.
+                # Only this epoch and placement counts: reports of an older epoch are stale, and while a newer or a
+                # rival one breaks, this one may continue.
                 if _key_of(instance) == _key_of(self.instance) and instance.state == "broken":
                     self._lose(f"its instance is broken: {instance.error}")
             await watch.changed()
@@ -260,7 +260,7 @@ class RunnerChannels:
         async with self._connecting.hold(key):
             channels = self._open.get(key)
             if channels is None or channels.lost:
-                # The request that held the lock may have dialled these runners without an answer: do not repeat it.
+                # The request that held the lock may have dialled these runners without success: do not repeat it.
                 if had_to_wait and (ends := self._this_node.blocked_ends(instance.placement)):
                     raise PeerLost(
                         f"the runner of {self._this_node.called(min(ends))} did not answer a dial a moment ago"
@@ -277,7 +277,7 @@ class RunnerChannels:
         finally:
             if self._open.get(key) is channels:
                 del self._open[key]
-            await channels.aclose(channels.lost or "this node is ending")
+            await channels.aclose(channels.lost or "this node is shutting down")
 
     async def _connect(self, instance: Instance) -> InstanceChannels:
         try:

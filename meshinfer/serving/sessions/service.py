@@ -28,14 +28,14 @@ log = logging.getLogger(__name__)
 EVENT_BUFFER = 16
 """Events between a session and its HTTP response. The session's own queue holds whatever does not fit here."""
 DRAIN_SECONDS = 15.0
-"""How long a leaving node still waits after the hand-over: for answers to its own clients, and for answers that use a
+"""How long a leaving node still waits after the hand-over: for responses to its own clients, and for responses that use a
 seat which no other node could take. With the hand-over (20 s) this fits into the agent's 45 s. Raising it keeps the
-person who stops the agent waiting."""
+user who stops the agent waiting."""
 CANCEL_SECONDS = 2.0
 """How long a response waits for its request's task to end: the task may have to close a channel that it was opening."""
 READY_SECONDS = 1.0
 """How long a trivial task may take; longer means that the event loop is blocked."""
-_ASK_ANOTHER_NODE = "ask again at another node"
+_ASK_ANOTHER_NODE = "try again at another node"
 
 
 class Sessions:
@@ -146,7 +146,7 @@ class Sessions:
             if total.cancelled_caught:
                 error = DeadlineExceeded(
                     f"the request took longer than {request.deadline_seconds:.0f} s",
-                    do="ask for less, or raise the setting request_deadline_seconds",
+                    do="request fewer tokens, or raise the setting request_deadline_seconds",
                 )
             elif stall.cancelled_caught:
                 error = DeadlineExceeded(
@@ -158,7 +158,7 @@ class Sessions:
         finally:
             done.set()
         if scope.cancelled_caught and self._is_drained:
-            error = NodeLeaving("this node is leaving, and the answer was not complete in time", do=_ASK_ANOTHER_NODE)
+            error = NodeLeaving("this node is leaving, and the response was not complete in time", do=_ASK_ANOTHER_NODE)
         elif scope.cancelled_caught:
             error = GenerationFailed("the request was cancelled")
         events.end(error)
