@@ -21,6 +21,8 @@ def reservation(self: Attempts, now: float) -> Workload:
 class TokenLogWithReservation(TokenLog):
     """A token log that also records the context and concurrency of its latest placement, as `reserved`."""
 
+    reserved: Workload | None
+
     def __init__(
         self,
         emitted: list[int] | None = None,
