@@ -118,11 +118,13 @@ def test_ports_are_made_of_functions(tmp_path: Path) -> None:
 
 
 def test_a_probe_publishes_through_the_given_function(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshinfer.serving.speed_probe.SpeedProbe", lambda probe_ports, *_: probe_ports)
+    probe = Mock()
+    monkeypatch.setattr("meshinfer.serving.speed_probe.SpeedProbe", probe)
     card, update_card = Mock(), Mock()
     node = ports(tmp_path, transport=Mock(node_id="ada"), topology=lambda: Mock(by_id={"ada": card}))
 
-    old("serving.speed_probe:node_probe")(node, Mock(), Mock(), update_card).publish_speeds(())
+    old("serving.speed_probe:node_probe")(node, Mock(), Mock(), update_card)
+    probe.call_args.args[0].publish_speeds(())
 
     update_card.assert_called_once_with(speeds=())
 
