@@ -36,9 +36,7 @@ import psutil
 from meshinfer.base.errors import MeshinferError
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing import chaos_agents, chaos_simulation, churn, failing_stages, neighbours
-from meshinfer.testing.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
-from meshinfer.testing.agent_witness import idle_cpu
+from meshinfer.testing import chaos_simulation, churn, failing_stages
 from meshinfer.testing.chaos import (
     IN_OTHER_FORMS,
     OTHER_FORMS,
@@ -51,9 +49,12 @@ from meshinfer.testing.chaos import (
     percentile,
     scenarios,
 )
-from meshinfer.testing.faulty_channels import FaultyChannels
-from meshinfer.testing.faulty_connections import FaultyConnections
-from meshinfer.testing.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer.testing.real_agents import chaos_agents, neighbours
+from meshinfer.testing.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
+from meshinfer.testing.real_agents.agent_witness import idle_cpu
+from meshinfer.testing.real_agents.faulty_channels import FaultyChannels
+from meshinfer.testing.real_agents.faulty_connections import FaultyConnections
+from meshinfer.testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
 
 LOG = Path("build/chaos")
 REAL_AGENTS = 5

@@ -19,7 +19,7 @@ from typing import Any, get_args
 
 import platformdirs
 
-from meshinfer.testing.agent_group import MODEL
+from meshinfer.testing.real_agents.agent_group import MODEL
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, pulled, split, wait_until

@@ -14,8 +14,8 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.agent_group import agent_group
-from meshinfer.testing.machines import OneMachine
+from meshinfer.testing.real_agents.agent_group import agent_group
+from meshinfer.testing.real_agents.machines import OneMachine
 from meshinfer.testing.small_model import small_model_store
 
 QUESTION = "What are three benefits of walking every day?"

@@ -1,11 +1,11 @@
-"""`testing.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
+"""`testing.real_agents.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from meshinfer.testing.agent_group import AgentGroup
-from meshinfer.testing.machines import OneMachine
+from meshinfer.testing.real_agents.agent_group import AgentGroup
+from meshinfer.testing.real_agents.machines import OneMachine
 
 
 def test_restarting_agent_is_not_started_twice(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from pipeline_kit import (
 
 from meshinfer.base.errors import PeerLost, Refused
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.testing.machine_faults import hang, why_not_hang
+from meshinfer.testing.real_agents.machine_faults import hang, why_not_hang
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.origin_channel import open_origin_channel

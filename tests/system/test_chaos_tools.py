@@ -15,17 +15,23 @@ from typing import Any
 
 import pytest
 
-from meshinfer.testing.agent_group import AgentGroup
-from meshinfer.testing.agent_witness import NEWS_LOOKS, AgentWitness
 from meshinfer.testing.chaos import Fault, ObservedAnswer, machine_scenarios, scenarios
-from meshinfer.testing.chaos_agents import can_play
-from meshinfer.testing.faulty_channels import CONTROL_PORT, FaultyChannels
-from meshinfer.testing.faulty_connections import FIRST_PORT, FaultyConnections
-from meshinfer.testing.machine_faults import hang, kill_for_memory, kills_for_memory_work, refuse_memory, why_not_hang
-from meshinfer.testing.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
-from meshinfer.testing.neighbours import DisturbanceRound, summary
-from meshinfer.testing.proxied_connections import enter_network
-from meshinfer.testing.repair_story import came_too_late, phases_of
+from meshinfer.testing.real_agents.agent_group import AgentGroup
+from meshinfer.testing.real_agents.agent_witness import NEWS_LOOKS, AgentWitness
+from meshinfer.testing.real_agents.chaos_agents import can_play
+from meshinfer.testing.real_agents.faulty_channels import CONTROL_PORT, FaultyChannels
+from meshinfer.testing.real_agents.faulty_connections import FIRST_PORT, FaultyConnections
+from meshinfer.testing.real_agents.machine_faults import (
+    hang,
+    kill_for_memory,
+    kills_for_memory_work,
+    refuse_memory,
+    why_not_hang,
+)
+from meshinfer.testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer.testing.real_agents.neighbours import DisturbanceRound, summary
+from meshinfer.testing.real_agents.proxied_connections import enter_network
+from meshinfer.testing.real_agents.repair_story import came_too_late, phases_of
 
 
 @pytest.fixture

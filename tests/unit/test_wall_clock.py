@@ -24,9 +24,9 @@ MAY_READ_IT = {
     "models/store.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
     "runner.py": "age of a file",
     "text/model.py": "chat templates that contain the date",
-    "testing/chaos_agents.py": "comparison with timestamps in logs",
+    "testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
     "testing/clocks.py": "replaces the wall clock of simulated nodes",
-    "testing/repair_story.py": "comparison with timestamps in logs",
+    "testing/real_agents/repair_story.py": "comparison with timestamps in logs",
     "transport/libp2p/hardening.py": "message numbers that differ after each start",
 }
 READS_IT = re.compile(r"\btime\.(time|time_ns|localtime|gmtime|ctime)\b|\b(datetime|date)\.(now|utcnow|today)\b")

@@ -4,7 +4,7 @@
     with lines.serving({(0, 1): Line(target)}) as ports:    # connections from the first agent to the second
         lines.suffer("n1", Faults(delay=0.2))
 
-The proxies run in a thread, which may be in another network namespace. `testing.faulty_connections` and `testing.faulty_channels`
+The proxies run in a thread, which may be in another network namespace. `faulty_connections` and `faulty_channels`
 determine where the proxies listen and how connections are routed to them.
 """
 
@@ -22,7 +22,7 @@ from typing import NamedTuple
 import trio
 import trio.from_thread
 
-from meshinfer.testing.fault_proxy import DIRECTIONS, FaultProxy, Faults
+from meshinfer.testing.real_agents.fault_proxy import DIRECTIONS, FaultProxy, Faults
 
 NEW_NETWORK = 0x40000000
 """CLONE_NEWNET, which the standard library has since Python 3.12."""

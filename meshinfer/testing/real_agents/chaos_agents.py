@@ -4,8 +4,8 @@
         outcome = AgentChaos(group).play(scenario, seed)
 
 The scenarios and checks are the same as in the simulation (`testing.chaos`). The state of the agents comes from their API
-and the kernel (`testing.agent_witness`), faults are made by `testing.agent_faults`, and the agents' logs are analysed by
-`testing.repair_story`.
+and the kernel (`agent_witness`), faults are made by `agent_faults`, and the agents' logs are analysed by
+`repair_story`.
 
 Each client's answer is compared, character by character, with the answer to the same question before any fault. One client
 uses greedy decoding, one samples with a seed, and one does not stream.
@@ -25,10 +25,7 @@ from dataclasses import dataclass, field, replace
 import httpx
 
 from meshinfer.api.admin.placements import placement_from_json
-from meshinfer.testing.agent_faults import AgentFaults, deeds_on
-from meshinfer.testing.agent_group import MODEL, AgentGroup, AgentGroupError, instances
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer.testing.agent_witness import AgentWitness, read_agent
 from meshinfer.testing.chaos import (
     HOUR_SECONDS,
     Deed,
@@ -43,10 +40,13 @@ from meshinfer.testing.chaos import (
     rest_violations,
     trace_violations,
 )
-from meshinfer.testing.machines import OneMachine, SkewedClocks
-from meshinfer.testing.repair_story import came_too_late, phases_of
+from meshinfer.testing.real_agents.agent_faults import AgentFaults, deeds_on
+from meshinfer.testing.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, instances
+from meshinfer.testing.real_agents.agent_witness import AgentWitness, read_agent
+from meshinfer.testing.real_agents.machines import OneMachine, SkewedClocks
+from meshinfer.testing.real_agents.repair_story import came_too_late, phases_of
+from meshinfer.testing.real_agents.stream_client import Question, ask
 from meshinfer.testing.roles import Roles
-from meshinfer.testing.stream_client import Question, ask
 from meshinfer.topology.placement import Placement
 
 log = logging.getLogger(__name__)

@@ -2,9 +2,9 @@
 
 All agents run in one network namespace, which has only loopback, and agents do not announce loopback addresses. So an agent
 can reach another only through the proxies that it knows from `--peer`, also after a connection broke. Runners connect
-directly; for their connections see `testing.faulty_channels`.
+directly; for their connections see `faulty_channels`.
 
-    BadLines(directory).lines.suffer("n1", Faults(delay=0.2))
+    FaultyConnections(directory).lines.suffer("n1", Faults(delay=0.2))
 """
 
 from __future__ import annotations
@@ -17,8 +17,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from meshinfer.testing.machines import OneMachine, needs_root
-from meshinfer.testing.proxied_connections import NEW_NETWORK, Pair, ProxiedConnection, ProxiedConnections, check, libc
+from meshinfer.testing.real_agents.machines import OneMachine, needs_root
+from meshinfer.testing.real_agents.proxied_connections import (
+    NEW_NETWORK,
+    Pair,
+    ProxiedConnection,
+    ProxiedConnections,
+    check,
+    libc,
+)
 
 FIRST_PORT = 7000
 """The port of the first agent; the next ones follow. All ports of this namespace are free."""

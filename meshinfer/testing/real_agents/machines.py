@@ -4,8 +4,8 @@
     CabledMachines   a network namespace and a virtual cable per agent; links can be disconnected, slowed down or cut
     SkewedClocks     monotonic clocks that differ by hours, and wall clocks that can be set
     SmallDisks       a home of 4 MiB per agent, which can be filled
-    BadLines         fault proxies between the agents (`testing.faulty_connections`)
-    BadChannels      fault proxies between their runners (`testing.faulty_channels`)
+    FaultyConnections  fault proxies between the agents (`faulty_connections`)
+    FaultyChannels     fault proxies between their runners (`faulty_channels`)
 
 All except OneMachine need root. `why_not()` says what else is missing.
 """

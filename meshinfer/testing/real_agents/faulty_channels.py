@@ -11,7 +11,7 @@ The product needs no changes for this. There are two visible differences: a runn
 which it does not use, and a dialler is first connected and then reset if nothing listens at the destination. Link probes
 pass through the proxies too, so measurements include the faults.
 
-    BadChannels(directory).lines.suffer("n1", Faults(delay=0.2))
+    FaultyChannels(directory).lines.suffer("n1", Faults(delay=0.2))
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from meshinfer.testing.machines import CabledMachines, needs_root
-from meshinfer.testing.proxied_connections import ProxiedConnection, ProxiedConnections
+from meshinfer.testing.real_agents.machines import CabledMachines, needs_root
+from meshinfer.testing.real_agents.proxied_connections import ProxiedConnection, ProxiedConnections
 
 CONTROL_PORT = 7000
 """The port of every agent."""

@@ -25,7 +25,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.testing import agent_process
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent
 from meshinfer.testing.chaos import PIPELINE
-from meshinfer.testing.machines import OneMachine
+from meshinfer.testing.real_agents.machines import OneMachine
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 
 MODEL = ModelId("smollm2-135m")

@@ -22,10 +22,10 @@ from typing import Any, Self
 import httpx
 import psutil
 
-from meshinfer.testing.agent_group import HTTP, AgentGroup, get
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer.testing.chaos import Reading
-from meshinfer.testing.machines import OneMachine
+from meshinfer.testing.real_agents.agent_group import HTTP, AgentGroup, get
+from meshinfer.testing.real_agents.machines import OneMachine
 
 LOOK_SECONDS = 0.5
 NEWS_LOOKS = 2

@@ -1,7 +1,7 @@
 """Makes the faults of `testing.chaos` on real agents.
 
 Faults are made from outside the product: with signals, virtual cables, full disks, or the faults of
-`testing.machine_faults`. The available faults depend on the environment (`testing.machines`); a partition, for example,
+`machine_faults`. The available faults depend on the environment (`machines`); a partition, for example,
 needs virtual cables.
 """
 
@@ -14,15 +14,21 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import product
 
-from meshinfer.testing.agent_group import CONTEXT_TOKENS, MODEL, AgentGroup, AgentGroupError, get
 from meshinfer.testing.chaos import BETWEEN, HOUR_SECONDS, Deed, ObservedAnswer
-from meshinfer.testing.fault_proxy import Faults
-from meshinfer.testing.faulty_channels import FaultyChannels
-from meshinfer.testing.faulty_connections import FaultyConnections
-from meshinfer.testing.machine_faults import hang, kill_for_memory, kills_for_memory_work, refuse_memory, why_not_hang
-from meshinfer.testing.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer.testing.real_agents.agent_group import CONTEXT_TOKENS, MODEL, AgentGroup, AgentGroupError, get
+from meshinfer.testing.real_agents.fault_proxy import Faults
+from meshinfer.testing.real_agents.faulty_channels import FaultyChannels
+from meshinfer.testing.real_agents.faulty_connections import FaultyConnections
+from meshinfer.testing.real_agents.machine_faults import (
+    hang,
+    kill_for_memory,
+    kills_for_memory_work,
+    refuse_memory,
+    why_not_hang,
+)
+from meshinfer.testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer.testing.real_agents.stream_client import Question, ask
 from meshinfer.testing.roles import Roles
-from meshinfer.testing.stream_client import Question, ask
 
 LONG = Question("Say in one word what this is: " + "laptop " * (CONTEXT_TOKENS // 2), 2)
 """A question whose prompt needs more memory than the runner has allocated so far."""

@@ -1,0 +1,1 @@
+"""Fault injection and measurements with real agents, for `./scripts/chaos`, benchmarks and tests. No command imports this."""
