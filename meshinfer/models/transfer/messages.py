@@ -1,4 +1,4 @@
-"""The messages between the agent and the process that transfers pieces (`process`, `worker`)."""
+"""The messages between the agent and the process that transfers pieces (`transfer.process`, `transfer.worker`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The process that sends and downloads pieces. `process` starts it, and says why it exists."""
+"""The process that sends and downloads pieces. `transfer.process` starts it, and explains why it exists."""
 
 from __future__ import annotations
 
