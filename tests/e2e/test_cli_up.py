@@ -243,7 +243,7 @@ def test_leaving_node_ends_long_answers_with_an_error(tmp_path: Path, model_stor
             *_, last = [line.removeprefix("data: ") for line in lines if line]
         error = json.loads(last)["error"]
         assert error["code"] == "node_leaving"
-        assert "Ask again at another node." in error["message"]
+        assert "Try again at another node." in error["message"]
         assert (whole.result().status_code, whole.result().json()) == (503, {"error": error})
         assert ending.process.wait(STOP_SECONDS) == 0
 

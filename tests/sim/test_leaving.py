@@ -89,7 +89,7 @@ async def test_leaving_node_refuses_requests_seats_and_planning(autojump_clock: 
         other = cluster.nodes[0]
         async with leaving(cluster, cluster.nodes[3], cluster.nodes[:3]) as leaver:
             assert (await leaver.serving.sessions.ready())[0] is False
-            with pytest.raises(NodeLeaving, match="Ask again at another node"):
+            with pytest.raises(NodeLeaving, match="Try again at another node"):
                 await cluster.ask(leaver, cluster.request((1,), 2))
             place = Place(cluster.model.model_id, WORKLOAD, Constraints(nodes=(leaver.node_id,)))
             with pytest.raises(NoRoom, match="leaving the mesh"):
@@ -110,7 +110,7 @@ async def test_answer_not_complete_in_time_ends_with_an_error(autojump_clock: Cl
         begun = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave_for_good, cluster, leaver, begun, 0.0)
-            with pytest.raises(NodeLeaving, match=r"not complete .* Ask again at another node"):
+            with pytest.raises(NodeLeaving, match=r"not complete .* Try again at another node"):
                 await cluster.ask(leaver, cluster.request((5,), TOKENS), lambda _: begun.set())
 
 
