@@ -24,7 +24,9 @@ EXACT_NODES = 7
 """Nodes up to which the exact search runs. With 80 layers it takes up to 0.1 s, and each further node triples that."""
 EXACT_CHUNKED_WORK = 240
 """Maximum of hosts × blocks for the exact search if prompts have several chunks. It then runs for a dozen caps and
-takes 0.5 s. Above this, the local search alone is 0.02 % from the optimum on average, and 1.7 % at worst."""
+takes 0.5 s."""
+EVERY_ORDER_HOSTS = 6
+"""Above EXACT_CHUNKED_WORK, every order is tried instead if there are at most this many hosts."""
 EXACT_GROUP_NODES = 5
 """Nodes up to which the exact search runs with tensor groups: there are up to six times as many hosts as nodes."""
 POOL = 40
@@ -162,6 +164,11 @@ def _search(
             cut(order.hosts)
     if not is_exact:
         return
+    if k and len(hosts) * len(problem.bounds) > EXACT_CHUNKED_WORK:
+        if len(hosts) <= EVERY_ORDER_HOSTS:
+            for order in orders.all_worth_it():
+                cut(order)
+        return
 
     def exactly(cap: int | None, to_beat: Callable[[], int]) -> None:
         OrderSearch(
@@ -177,10 +184,6 @@ def _search(
 
     if not k:
         exactly(None, least)
-        return
-    if len(hosts) * len(problem.bounds) > EXACT_CHUNKED_WORK:
-        if not best and len(hosts) <= EXACT_NODES:
-            exactly(None, least)  # the local search can miss the few orders that fit
         return
     cap = max(host.chunk_cost(0, len(host.run) - 1) for host in hosts)
     smallest = min(host.chunk_once for host in hosts) + 1

@@ -1,32 +1,12 @@
 """Retired parts of the planner."""
 
-# pyright: reportPrivateUsage=false
-
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import permutations
+from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.orders import OrderSearch
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.topology.placement import DIRECT
-
-EVERY_ORDER_HOSTS = 6
-
-
-def all_worth_it(self: OrderSearch) -> Iterator[tuple[int, ...]]:
-    """Every order whose estimate is below the best result by 1/WORTH_IT, the lowest bound first.
-
-    Only for a few hosts. If all blocks are equal, the estimate is a lower bound on J, so no better order is missed.
-    """
-    indices = range(len(self._hosts))
-    orders = (order for size in range(1, len(indices) + 1) for order in permutations(indices, size))
-    for bound, order in sorted((self._bound(order), order) for order in orders if self._is_candidate(order)):
-        if bound >= self._limit():
-            return
-        if self._estimate(order) < self._limit():
-            yield order
 
 
 def build_runs_only(strategy: str, channel: str) -> str:

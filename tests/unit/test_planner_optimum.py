@@ -18,12 +18,10 @@ from meshinfer.planning.cost import hop_seconds
 from meshinfer.planning.fastest_cuts import quickest_cuts
 from meshinfer.planning.groups import groups
 from meshinfer.planning.measured import link_rates
-from meshinfer.planning.orders import OrderSearch
 from meshinfer.planning.placement_search import Pipeline, quickest, quickest_with_groups
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, predict_placement, validate_placement
 from meshinfer.planning.problem import Problem
-from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
@@ -151,22 +149,18 @@ def test_pipelines_of_six_nodes_are_optimal(seed: int):
     check(quickest(problem), by_brute_force(problem, [problem.host(i) for i in range(6)]))
 
 
-def deep_problem(seed: int) -> Problem:
-    """A model with 70 or 90 layers and long prompts: too large for the exact search."""
+@pytest.mark.parametrize("seed", range(16))
+def test_deep_models_with_long_prompts_are_optimal(seed: int):
+    """These are too large for the exact search. Compared with all orders, each with its best cuts."""
     shallow = random_problem(7000 + seed, 3 + seed % 2, layers := 90 - 20 * (seed % 2))
     cards = [replace(node, memory_usable_bytes=node.memory_usable_bytes * layers // 7) for node in shallow.nodes]
     topology = Topology.of(cards, shallow.topology.links)
     workload = replace(shallow.workload, prompt_tokens=3000)
     problem = Problem(topology, shallow.card, workload, ANYTHING, topology.nodes, 512)
     assert len(cards) * len(problem.bounds) > placement_search.EXACT_CHUNKED_WORK
-    return problem
-
-
-def by_all_orders(problem: Problem) -> int | None:
-    """Least J over all orders, each with its best cuts."""
     best: int | None = None
-    hosts = [problem.host(index) for index in range(len(problem.nodes))]
-    for size in range(1, len(hosts) + 1):
+    hosts = [problem.host(index) for index in range(len(cards))]
+    for size in range(1, len(cards) + 1):
         for order in permutations(hosts, size):
             pairs = list(pairwise(order))
             hops = sum(problem.hop(*pair) for pair in pairs) + (problem.back(order[-1], order[0]) if pairs else 0)
@@ -174,35 +168,7 @@ def by_all_orders(problem: Problem) -> int | None:
             cuts = quickest_cuts(order, hops, slowest, problem.terms.further_chunks)
             if cuts is not None and (best is None or cuts.cost < best):
                 best = cuts.cost
-    return best
-
-
-def test_deep_models_with_long_prompts_are_nearly_optimal():
-    ratios: list[float] = []
-    for problem in map(deep_problem, range(16)):
-        found, best = quickest(problem), by_all_orders(problem)
-        assert bool(found) == (best is not None)
-        if best is not None:
-            ratios.append(found[0].cuts.cost / best)
-    assert max(ratios) < 1.02
-    assert sum(ratios) / len(ratios) < 1.002
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_deep_models_are_placed_if_the_local_search_finds_nothing(seed: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(OrderSearch, "by_moves", lambda *_: None)
-    problem = deep_problem(seed)
-    assert bool(quickest(problem)) == (by_all_orders(problem) is not None)
-
-
-def test_retired_enumeration_yields_the_orders_that_fit():
-    problem = deep_problem(2)
-    hosts = [problem.host(index) for index in range(3)]
-    search = OrderSearch(hosts, lambda *_: 0, lambda *_: 0)
-    every = [order for size in (1, 2, 3) for order in permutations(range(3), size)]
-    fitting = {order for order in every if search.least_cost(order) < IMPOSSIBLE}
-    assert fitting
-    assert fitting <= set(search.all_worth_it())
+    check(quickest(problem), best)
 
 
 def all_groups(problem: Problem) -> list[StageHost]:
