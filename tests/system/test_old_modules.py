@@ -103,15 +103,8 @@ def test_old_modules_are_attributes_of_their_packages() -> None:
     )
 
 
-def test_an_old_module_runs_as_a_program(tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text("import sys\nif __name__ == '__main__': print(sys.argv[1:])")
-    code = (
-        "import runpy, sys, meshinfer\n"
-        "meshinfer.__path__.append(sys.argv.pop(1))\n"
-        "meshinfer.renamed.RENAMED['cli.news'] = 'program'\n"
-        "runpy.run_module('meshinfer.cli.news', run_name='__main__', alter_sys=True)\n"
-    )
-    assert python("-c", code, str(tmp_path), "--flag") == "['--flag']\n"
+def test_an_old_module_runs_as_a_program() -> None:
+    assert "--listen" in python("-m", "meshinfer.testing.fault_proxy", "--help")
 
 
 @pytest.mark.parametrize("program", RELEASED_PROGRAMS)

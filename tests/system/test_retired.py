@@ -9,11 +9,12 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, create_autospec
 
 import pytest
 
 from meshinfer.config import Settings
+from meshinfer.planning.workload import Constraints
 
 
 def old(name: str) -> Any:
@@ -165,3 +166,17 @@ def test_the_engine_needs_no_argument_that_was_added_later() -> None:
 def test_a_call_that_fits_no_release_is_an_error() -> None:
     with pytest.raises(TypeError, match="now"):
         old("serving.epochs:EpochBook")().delete("instance")
+
+
+def test_reasons_need_no_constraints(monkeypatch: pytest.MonkeyPatch) -> None:
+    reasons = create_autospec(old("planning.preview_texts:reasons"), return_value=["why"])
+    monkeypatch.setattr("meshinfer.retired.first_calls.reasons_for", reasons)
+
+    assert old("planning.explain:reasons")("topology", "card", ["plan"], too_tight=[]) == ["why"]
+    reasons.assert_called_once_with("topology", "card", ["plan"], [], Constraints(), is_running=False)
+
+
+def test_kept_caches_are_violations() -> None:
+    readings = [SimpleNamespace(node="ada", kept_bytes=0), SimpleNamespace(node="bob", kept_bytes=5)]
+
+    assert old("testing.chaos:kept_violations")(readings) == ["4: node bob keeps 5 bytes for nobody"]

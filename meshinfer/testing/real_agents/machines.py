@@ -1,11 +1,11 @@
 """Environments for the agents of a test, which simulate several machines on this one.
 
-    OneMachine       no isolation: all agents use loopback
-    CabledMachines   a network namespace and a virtual cable per agent; links can be disconnected, slowed down or cut
-    SkewedClocks     monotonic clocks that differ by hours, and wall clocks that can be set
-    SmallDisks       a home of 4 MiB per agent, which can be filled
-    FaultyConnections  fault proxies between the agents (`faulty_connections`)
-    FaultyChannels     fault proxies between their runners (`faulty_channels`)
+    OneMachine          no isolation: all agents use loopback
+    CabledMachines      a network namespace and a virtual cable per agent; links can be disconnected, slowed down or cut
+    SkewedClocks        monotonic clocks that differ by hours, and wall clocks that can be set
+    SmallDisks          a home of 4 MiB per agent, which can be filled
+    FaultyConnections   fault proxies between the agents (`faulty_connections`)
+    FaultyChannels      fault proxies between their runners (`faulty_channels`)
 
 All except OneMachine need root. `why_not()` says what else is missing.
 """
