@@ -15,6 +15,7 @@ import pytest
 
 from meshinfer.config import Settings
 from meshinfer.planning.workload import Constraints
+from meshinfer.wire.steps import CacheOperation
 
 
 def old(name: str) -> Any:
@@ -156,7 +157,12 @@ def test_constructors_need_no_argument_that_was_added_later() -> None:
 def use_the_engine() -> None:
     assert old("engine.memory:MemoryReading")(1, 2, 3).resident == 3
     assert old("engine.gguf:GgufHeader")({}, {"a": 1}).tensor_types == {"a": 1}
-    assert old("engine.cache_table:CacheTable").apply(object.__new__(old("engine.cache_table:CacheTable")), []) == {}
+    cache = import_module("mlx_lm.models.cache").KVCache
+    stage = Mock(make_cache=lambda: [cache()], state_arrays=Mock(return_value=[]))
+    table = old("engine.cache_table:CacheTable")(stage, 2)
+    table.adopt(1, table.fresh(), 7)
+    assert table.apply([CacheOperation("new", 2), CacheOperation("cut", 1, rows=(0,))]) == {7: 0}
+    assert table.count == 2
 
 
 def test_the_engine_needs_no_argument_that_was_added_later() -> None:
