@@ -616,7 +616,6 @@ RENAMED_MEMBERS = {
         "holders": "hosts",
         "found": "on_better",
         "price": "least_cost",
-        "all_worth_it": "retired.planning:all_worth_it",
     },
     "planning.problem:Problem": {"candidate": "traits", "holder": "host", "room": "capacity"},
     "planning.stage_hosts:NodeTraits": _ARITHMETIC,
