@@ -55,8 +55,7 @@ class RememberedLoads:
         """An ordered set."""
         self._changed = trio.Event()
         self._unsaved = trio.Event()
-        self._saved = trio.Event()
-        """Set when the file has all changes up to now."""
+        self._writing = trio.Lock()
 
     def options_for(self, model_id: ModelId) -> Place | None:
         """The options with which the user loaded this model."""
@@ -67,14 +66,14 @@ class RememberedLoads:
         self._loads[ask.model_id] = replace(ask, replaces=False)
         self._wanted[ask.model_id] = None
         self._changed.set()
-        await self._save().wait()
+        await self._write()
 
     async def forget(self, model_id: ModelId) -> bool:
         """Returns whether there was an entry."""
         self._wanted.pop(model_id, None)
         if self._loads.pop(model_id, None) is None:
             return False
-        await self._save().wait()
+        await self._write()
         return True
 
     def deleted(self, deletion: Deletion) -> None:
@@ -90,12 +89,7 @@ class RememberedLoads:
                 continue
             self._wanted.pop(model_id, None)
             if not deletion.is_automatic and self._loads.pop(model_id, None):
-                self._save()
-
-    def _save(self) -> trio.Event:
-        """Have `run`, the only writer, write the file. Returns an event that is set afterwards."""
-        self._unsaved.set()
-        return self._saved
+                self._unsaved.set()
 
     async def run(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         """Call `load` for wanted models that have no instance, until cancelled."""
@@ -103,10 +97,9 @@ class RememberedLoads:
             nursery.start_soon(self._keep_loaded, load)
             while True:
                 await self._unsaved.wait()
-                saved, self._saved, self._unsaved = self._saved, trio.Event(), trio.Event()
+                self._unsaved = trio.Event()
                 with trio.CancelScope(shield=True):  # the agent may end right after an unload
                     await self._write()
-                saved.set()
 
     async def _keep_loaded(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         watch = self._this_node.mesh.changes()
@@ -166,8 +159,9 @@ class RememberedLoads:
             return []
 
     async def _write(self) -> None:
-        content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
-        try:
-            await trio.to_thread.run_sync(write_atomically, self._path, content)
-        except OSError as error:
-            log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
+        async with self._writing:
+            content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
+            try:
+                await trio.to_thread.run_sync(write_atomically, self._path, content)
+            except OSError as error:
+                log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
