@@ -35,6 +35,8 @@ class FileRange(NamedTuple):
 class ShortChunk(ProtocolError):
     """A peer's reply does not have the requested length."""
 
+    file_name = ""
+
 
 async def read_ranges(
     info: ModelInfo, ranges: Iterable[FileRange], read_chunk: ReadChunk, consume: Callable[[bytes], Awaitable[object]]
@@ -60,10 +62,12 @@ async def read_ranges(
             for number, request in requests:
                 data = (await read_chunk(request)).data
                 if len(data) != request.length:
-                    raise ShortChunk(
+                    short = ShortChunk(
                         f"{len(data)} bytes for {_text(request)}",
                         do="pull from another node; this one's copy is damaged",
                     )
+                    short.file_name = request.name
+                    raise short
                 async with turn:
                     while consumed != number:
                         await turn.wait()

@@ -480,6 +480,19 @@ async def fetch_in_calls(
 ) -> None:
     """Fetch pieces in control messages."""
     waiting, data, arrived = deque(pieces), bytearray(), 0
+    writers = trio.Semaphore(4)  # pieces are hashed and written while others arrive; each holds up to 8 MiB
+    failures: list[MeshinferError | OSError] = []
+
+    async def write(piece: Piece, content: bytearray) -> None:
+        try:
+            with disk_errors(part.root):
+                if not await trio.to_thread.run_sync(part.write, piece, [memoryview(content)]):
+                    failures.append(damaged(info, piece, "the node that sends it"))
+        except MeshinferError as error:
+            failures.append(error)
+        writers.release()
+        if failures:
+            nursery.cancel_scope.cancel()
 
     async def collect(chunk: bytes) -> None:
         nonlocal data, arrived
@@ -487,18 +500,21 @@ async def fetch_in_calls(
         arrived += len(chunk)
         report(arrived)
         if len(data) == waiting[0].length:
-            with disk_errors(part.root):
-                is_right = await trio.to_thread.run_sync(part.write, waiting[0], [memoryview(data)])
-            if not is_right:
-                raise damaged(info, waiting[0], "the node that sends it")
+            await writers.acquire()
+            nursery.start_soon(write, waiting.popleft(), data)
             data = bytearray()
-            waiting.popleft()
 
     ranges = (FileRange(each.file, each.offset, each.offset + each.length, each.divided is not None) for each in pieces)
-    try:
-        await read_ranges(info, ranges, read_chunk, collect)
-    except ShortChunk as error:
-        raise damaged(info, waiting[0], "the node that sends it") from error
+    async with trio.open_nursery() as nursery:
+        try:
+            await read_ranges(info, ranges, read_chunk, collect)
+        except ShortChunk as error:
+            piece = next(each for each in waiting if each.file == error.file_name)
+            failures.append(damaged(info, piece, "the node that sends it"))
+        except (MeshinferError, OSError) as error:  # raised below, without an exception group
+            failures.append(error)
+    if failures:
+        raise failures[0]
 
 
 def refuse_damage(
