@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import json
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,12 +18,13 @@ import httpx
 
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.cli.agent_client import answer_of, error_of, explain, get, http_client
-from meshinfer.cli.agent_lookup import mesh_model
+from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.autostart import provide_model
 from meshinfer.cli.background import api_key_of, ensure_agent
 from meshinfer.cli.leave import end_agent
+from meshinfer.cli.model_choice import model_to_get
 from meshinfer.cli.settings_file import settings_of
-from meshinfer.transport.home_lock import pid_of
+from meshinfer.transport.home_lock import agent_runs, pid_of
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 
@@ -94,7 +96,7 @@ class Node:
             context_tokens: KV cache to reserve for each request. By default, the node's setting.
             concurrency: the number of requests to reserve it for. By default, the node's setting.
         """
-        model = mesh_model(self.url, self.api_key, model)
+        model = model_to_get(model, mesh_model_ids(self.url, self.api_key))
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
         wish = _given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
         best = self._get("/instance/previews", wish)["previews"][0]
@@ -169,14 +171,18 @@ class _LocalNode(Node):
     """The node of a home on this machine."""
 
     def __init__(self, home: Path) -> None:
+        was_running = agent_runs(home)  # on macOS, `ensure_agent` may restart the user's agent
         url, is_new = ensure_agent(home)
         super().__init__(url, api_key_of(home))
         self._home = home
-        self._started_pid = pid_of(home) if is_new else None
+        self._started_pid = pid_of(home) if is_new and not was_running else None
+        self._owner_pid = os.getpid()
         atexit.register(self.close)
 
     def close(self) -> None:
         atexit.unregister(self.close)
+        if os.getpid() != self._owner_pid:  # a forked child inherits this object and its exit handler
+            return
         pid, self._started_pid = self._started_pid, None
         if self._home and pid and pid_of(self._home) == pid:  # `meshinfer up` may have taken over the home
             end_agent(self._home)

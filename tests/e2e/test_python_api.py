@@ -69,6 +69,12 @@ def test_a_node_streams_reports_errors_and_is_ended_only_by_its_starter(home: Pa
 
 
 @pytest.mark.slow
+def test_a_forked_child_leaves_the_node_running(home: Path):
+    code = "import meshinfer, os, sys; node = meshinfer.start_node(); os.fork() or sys.exit(); os.wait()\n"
+    assert python(code + "print(node.plan('135m').model)", MESHINFER_HOME=str(home)) == f"{MODEL}\n"
+
+
+@pytest.mark.slow
 def test_a_node_ends_with_its_program(home: Path):
     python("import meshinfer; meshinfer.start_node()", MESHINFER_HOME=str(home))
 
