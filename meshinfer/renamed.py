@@ -431,6 +431,8 @@ RENAMED = {
     "pipeline.tail:Tail": "pipeline.last_stage:LastStage",
     "planning.choice:EVERY_ORDER_HOLDERS": "planning.placement_search:EVERY_ORDER_HOSTS",
     "planning.choice:Choice": "planning.placement_search:Pipeline",
+    "planning.objective:Node": "planning.objective:NodeKey",
+    "pipeline.completing:Completion": "pipeline.completing:CacheBackfill",
     "planning.cost:Prediction": "planning.cost:PlacementTimes",
     "planning.cost:Stage": "planning.cost:StageSpeed",
     "planning.explain:build_runs_only": "retired.planning:build_runs_only",

@@ -205,4 +205,4 @@ async def _answer_http_exception(request: Request, error: Exception) -> Response
 async def _answer_bug(request: Request, error: Exception) -> Response:
     """The server logs the traceback. The client only learns that there was an error."""
     del error
-    return _respond(request, MeshinferError("internal error", do="look into its log"))
+    return _respond(request, MeshinferError("internal error", do="see the log of this node"))

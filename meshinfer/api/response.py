@@ -68,7 +68,7 @@ class GenerationResponse:
         except MeshinferError as error:
             await out.fail(error)
         except Exception:  # a bug; the server logs it and sends 500, or an error event if the stream has begun
-            await out.fail(MeshinferError("internal error", do="look into its log")) if out.begun else None
+            await out.fail(MeshinferError("internal error", do="see the log of this node")) if out.begun else None
             raise
 
     def _headers(self) -> dict[str, str]:

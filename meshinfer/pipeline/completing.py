@@ -40,7 +40,7 @@ class NoOrigin:
         return True
 
 
-class Completion:
+class CacheBackfill:
     """Decides which prefix cache entries to complete, and when."""
 
     def __init__(self) -> None:

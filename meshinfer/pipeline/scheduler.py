@@ -41,7 +41,7 @@ from meshinfer.engine.interface import Array, EngineStage
 from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.chunk_size import ChunkSize
-from meshinfer.pipeline.completing import MOST_SEQUENCES, Completion, NoOrigin
+from meshinfer.pipeline.completing import MOST_SEQUENCES, CacheBackfill, NoOrigin
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
@@ -114,7 +114,7 @@ class FirstStage:
         later_layers = placement.layer_count / placement.seats[0].end - 1
         self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds)
         self._reported_at = 0.0
-        self._completion = Completion()
+        self._completion = CacheBackfill()
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         self._drafting = (

@@ -98,12 +98,12 @@ class ObjectiveTerms:
         return self.at_bottleneck(chunk, step)
 
 
-Node = TypeVar("Node", int, NodeId)
+NodeKey = TypeVar("NodeKey", int, NodeId)
 
 
 def slowest_link_pair(
-    sources: Sequence[Node], targets: Sequence[Node], price: Callable[[Node, Node], int]
-) -> tuple[Node, Node]:
+    sources: Sequence[NodeKey], targets: Sequence[NodeKey], price: Callable[[NodeKey, NodeKey], int]
+) -> tuple[NodeKey, NodeKey]:
     """The (source, target) pair of nodes whose link determines the time between two stages.
 
     Each target receives the activation over the cheapest link from one of `sources`, which have all of it. The most

@@ -133,7 +133,7 @@ async def test_a_bug_is_a_500_in_the_protocols_format(tmp_path: Path):
 async def test_a_bug_in_mid_stream_raises_in_the_client(tmp_path: Path):
     backend = BuggyBackend(tmp_path, script=Script(answer="hi", silent_after_tokens=None))
     async with running(tmp_path, backend=backend) as server:
-        with pytest.raises(openai.APIError, match="mistake"):
+        with pytest.raises(openai.APIError, match="internal error"):
             await server.openai(lambda client: list(client.chat.completions.create(**ASK, stream=True)))
         assert (await server.http("GET", "/healthz")).status_code == 200
 

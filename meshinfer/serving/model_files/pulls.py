@@ -124,7 +124,7 @@ class Pulls:
             error = failure
         except Exception:  # a bug must only end this pull
             log.exception("pulling %s failed", pull.model_id)
-            error = MeshinferError("internal error", do="look into its log")
+            error = MeshinferError("internal error", do="see the log of this node")
         finally:
             pull.error = error
             pull.ended.set()

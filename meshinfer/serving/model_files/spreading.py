@@ -394,7 +394,7 @@ class Shares:
             taking.error = error
         except Exception:  # a bug must only end this share
             log.exception("taking a share of %s failed", request.info.card.model_id)
-            taking.error = MeshinferError("internal error", do="look into its log")
+            taking.error = MeshinferError("internal error", do="see that node's log")
         taking.ended.set()
         await trio.sleep(KEEP_SECONDS)
         del self._taking[peer, request.number]
