@@ -27,19 +27,19 @@ def test_a_session_of_its_own_and_no_secret(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 async def test_it_is_killed_when_its_time_is_over() -> None:
-    before = psutil.Process().children()
+    before = set(psutil.Process().children())
     assert await run_engine(["accelerator"], seconds=0) is None
-    assert psutil.Process().children() == before
+    assert set(psutil.Process().children()) <= before
 
 
 async def test_it_is_killed_when_the_wait_is_cancelled() -> None:
-    before = psutil.Process().children()
+    before = set(psutil.Process().children())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_engine, ["accelerator"], 60)
-        while psutil.Process().children() == before:
+        while set(psutil.Process().children()) <= before:
             await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
-    assert psutil.Process().children() == before
+    assert set(psutil.Process().children()) <= before
 
 
 async def test_its_last_words_come_back_with_its_code() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -45,8 +46,12 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterable[tuple[Nod
 
 
 def processes() -> list[psutil.Process]:
-    children = psutil.Process().children()
-    return [child for child in children if "meshinfer.models.transfer.worker" in child.cmdline()]
+    found: list[psutil.Process] = []
+    for child in psutil.Process().children():
+        with suppress(psutil.NoSuchProcess):  # also a zombie, which another test may have left
+            if "meshinfer.models.transfer.worker" in child.cmdline():
+                found.append(child)
+    return found
 
 
 async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, ModelInfo]) -> None:

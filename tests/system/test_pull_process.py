@@ -23,6 +23,7 @@ async def test_errors_of_the_process_are_raised_here(tmp_path: Path):
 async def test_cancelling_ends_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     forget_hub_settings(monkeypatch, tmp_path)
     waiting: list[Progress] = []
+    before = set(psutil.Process().children())  # other tests may have left zombies
     with hub_server({"owner/tiny": {}}) as hub, trio.CancelScope() as scope:
         hub.lists.append(Reply(429, {"Retry-After": "300"}))
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
@@ -34,4 +35,4 @@ async def test_cancelling_ends_the_process(tmp_path: Path, monkeypatch: pytest.M
 
         await pull_in_process("owner/tiny", tmp_path, show)
     assert waiting
-    assert not [child for child in psutil.Process().children() if "pull_process" in " ".join(child.cmdline())]
+    assert set(psutil.Process().children()) <= before
