@@ -16,8 +16,9 @@ find_libp2p()
 # Tests compute on the CPU; CUDA_VISIBLE_DEVICES=0 asks for an NVIDIA GPU.
 os.environ.setdefault("CUDA_VISIBLE_DEVICES", "")
 
-# A deadline per example would fail on a busy machine.
-settings.register_profile("meshinfer", deadline=None)
+# A deadline per example would fail on a busy machine. Every run has the same examples; `--hypothesis-profile random` tries others.
+settings.register_profile("meshinfer", deadline=None, derandomize=True)
+settings.register_profile("random", deadline=None, derandomize=False)
 settings.load_profile("meshinfer")
 
 
