@@ -117,7 +117,7 @@ class SelfTest:
         self.machine = _machine()
         self.findings = [found] if (found := machine.versions()).state != "good" else []
         self.logs: dict[str, str] = {}
-        """Those of failed parts."""
+        """The logs of the parts that failed."""
         self._box, self._tell, self._gpus = box, tell, gpus
         self._part_logs: dict[str, dict[str, str]] = {}
         self._device: dict[str, Any] = {}
