@@ -581,6 +581,8 @@ RENAMED_MEMBERS = {
     "mesh.links.state:LinkState.set_inputs": {"ends": "inputs"},
     # attributes of classes, and arguments of their constructors
     "engine.mlx.stage:Stage": {"rehearse": "warm_up"},
+    "engine.mlx.draft_model:DraftModel": {"guess": "propose", "read": "prefill", "unread": "uncached"},
+    "wire.steps:StepControl": {"has_guesses": "has_draft_tokens"},
     "engine.mlx.stepping:Stepper": {"rehearse": "warm_up", "take_place": "set_stage"},
     "pipeline.agent_connection:AgentConnection": {"beat": "start_heartbeats"},
     "pipeline.resume:ResumePlan": {"pieces": "steps"},

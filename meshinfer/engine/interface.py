@@ -146,7 +146,7 @@ class EngineStage(Protocol):
     """A loaded range of layers, with the KV caches of its sessions."""
 
     vocab_size: int
-    can_guess: bool
+    can_speculate: bool
     """Whether speculative decoding is possible: all KV caches can drop rejected draft tokens."""
     recomputed_tokens: int
     """Tokens that were computed again for resumed sessions, since the start."""
@@ -397,7 +397,7 @@ class Drafter(Protocol):
         """Free the KV cache, before another session is followed."""
         ...
 
-    def unread(self, tokens: Sequence[int]) -> int:
+    def uncached(self, tokens: Sequence[int]) -> int:
         """How many of `tokens` are not in its KV cache. Other tokens in their place are dropped."""
         ...
 
@@ -405,11 +405,11 @@ class Drafter(Protocol):
         """Whether `tokens` and `further` ones fit its context and vocabulary."""
         ...
 
-    def read(self, tokens: Sequence[int], most: int) -> None:
-        """Prefill at most that many of the unread `tokens`."""
+    def prefill(self, tokens: Sequence[int], most: int) -> None:
+        """Prefill at most that many of the uncached `tokens`."""
         ...
 
-    def guess(
+    def propose(
         self,
         tokens: Sequence[int],
         most: int,

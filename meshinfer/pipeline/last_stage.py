@@ -131,7 +131,7 @@ class LastStage:
                 row.seen[position:] = ids[:count]  # a recall step has brought all earlier tokens
         if not control.samples:
             return StepAnswer(kept=control.kept)
-        if control.has_guesses:
+        if control.has_draft_tokens:
             return StepAnswer(tuple(self._confirm(rows[0], token_ids[0], logits)))
         goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)
         drawn = self._draw(rows, logits, run_ahead if goes_on else None)

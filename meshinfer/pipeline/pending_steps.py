@@ -100,7 +100,7 @@ class PendingSteps:
         pending = self._steps.popleft()
         control = pending.control
         # Exclude cache lookups, resume steps and speculative steps from the timeout's averages.
-        if control.cache and not (control.recalls or control.parts or control.has_guesses):
+        if control.cache and not (control.recalls or control.parts or control.has_draft_tokens):
             # Answers to decode steps may arrive together, so only the whole time says something.
             since = pending.sent_at if pending.is_decode else max(pending.sent_at, self._answered_at)
             self.timeout.observe(
@@ -120,7 +120,7 @@ class PendingSteps:
         oldest = self._steps[0]
         control = oldest.control
         allowed = self.timeout.allowance(oldest.chunk_tokens, control.context_tokens)
-        if control.has_guesses:  # without fast kernels, each of them takes as long as a decode step
+        if control.has_draft_tokens:  # without fast kernels, each of them takes as long as a decode step
             allowed = max(allowed, self.timeout.allowance(control.rows[0][2], control.context_tokens))
         # No average predicts a step that copies a long KV cache, but the first stage had to copy its part as well.
         allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))

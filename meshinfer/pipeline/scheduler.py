@@ -118,12 +118,12 @@ class FirstStage:
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         self._drafting = (
-            Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and stepper.can_guess else None
+            Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and stepper.can_speculate else None
         )
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
-            guesses=stepper.can_guess,
+            guesses=stepper.can_speculate,
             draft=self._draft if self._drafting else None,
             spare_tokens=lambda: self._pool.spare_tokens(self._claims()),
         )

@@ -432,7 +432,7 @@ class SeatLoop:
                 for channel, frame in held:
                     channel.send(frame)
         self._stepper.record()
-        self._progress.end_step(decode=control.samples and not control.has_guesses)
+        self._progress.end_step(decode=control.samples and not control.has_draft_tokens)
         self._refresh()
 
     def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:
@@ -516,7 +516,7 @@ class SeatLoop:
 
 def _tokens_of(control: StepControl) -> int:
     """Prompt tokens in a step, or draft tokens: without fast kernels, each of these takes as long as a decode step."""
-    reads = not control.recalls and (control.has_guesses or not control.samples)
+    reads = not control.recalls and (control.has_draft_tokens or not control.samples)
     return sum(count for _, _, count in control.rows) if reads else 0
 
 

@@ -47,12 +47,12 @@ class Drafting:
         if self._guessed:  # its KV cache has these draft tokens, which may be accepted
             return False
         self._follow(session)
-        if self._length.is_paused(len(tokens)) or self._draft.unread(tokens) < LEAST_READ:
+        if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) < LEAST_READ:
             return False
         if not self._draft.can_follow(tokens, MOST_DRAFTED):
             return False
         began = time.perf_counter()
-        self._draft.read(tokens[:-1], self._read_tokens)  # the last one is needed for the first draft token
+        self._draft.prefill(tokens[:-1], self._read_tokens)  # the last one is needed for the first draft token
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
             self._read_tokens = min(2 * self._read_tokens, MOST_READ_TOKENS)
@@ -65,7 +65,7 @@ class Drafting:
         if self._is_alone and self.read(session, tokens):
             return ()
         self._follow(session)
-        if self._length.is_paused(len(tokens)) or self._draft.unread(tokens) > READ_TOKENS:
+        if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) > READ_TOKENS:
             return ()
         left = record.max_new_tokens - (len(tokens) - len(record.token_ids))
         if left <= 1 or not self._draft.can_follow(tokens, MOST_DRAFTED):
@@ -80,7 +80,7 @@ class Drafting:
 
         began = time.perf_counter()
         try:
-            guesses = self._draft.guess(tokens, min(most, left - 1), how, record.stop_token_ids)
+            guesses = self._draft.propose(tokens, min(most, left - 1), how, record.stop_token_ids)
         except MeshinferError:
             self._length.checked(1, 0)
             return ()

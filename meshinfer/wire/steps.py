@@ -137,7 +137,7 @@ class StepControl:
     """The last stage answers with the tokens of its prefix cache. The frame contains nothing else."""
 
     @property
-    def has_guesses(self) -> bool:
+    def has_draft_tokens(self) -> bool:
         return self.samples and self.rows[0][2] > 1
 
     @property

@@ -85,24 +85,24 @@ class _Drafter:
     def forget(self) -> None:
         self._read = []
 
-    def unread(self, tokens: Sequence[int]) -> int:
+    def uncached(self, tokens: Sequence[int]) -> int:
         del self._read[shared_length(self._read, list(tokens)) :]
         return len(tokens) - len(self._read)
 
     def can_follow(self, _tokens: Sequence[int], _further: int) -> bool:
         return True
 
-    def read(self, tokens: Sequence[int], most: int) -> None:
+    def prefill(self, tokens: Sequence[int], most: int) -> None:
         self._read = list(tokens[: len(self._read) + most])
 
-    def guess(self, tokens: Sequence[int], most: int, _sampling: Any, _stops: Collection[int] = ()) -> list[int]:
+    def propose(self, tokens: Sequence[int], most: int, _sampling: Any, _stops: Collection[int] = ()) -> list[int]:
         drafted = greedy(self._directory, tokens, most)
         self._read = [*tokens, *drafted[:-1]]
         return drafted
 
 
 class ExactStage:
-    can_guess, sampler, recomputed_tokens = True, _Sampler(), 0
+    can_speculate, sampler, recomputed_tokens = True, _Sampler(), 0
 
     def __init__(self, load: LoadSeat) -> None:
         config, placement = json.loads(Path(load.model_path, "config.json").read_text()), load.placement
@@ -187,7 +187,7 @@ class ExactStage:
         self.sessions.evict_to_fit()
         if not self._is_last:
             return control, (outputs,)
-        return control, outputs[0] if control.has_guesses and not control.parts else [row[-1] for row in outputs]
+        return control, outputs[0] if control.has_draft_tokens and not control.parts else [row[-1] for row in outputs]
 
     def _part(self, control: StepControl) -> str:
         return control.parts[self._index] if control.parts else "compute"

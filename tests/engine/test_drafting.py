@@ -34,7 +34,7 @@ def drafted_by(model: nn.Module, name: str = "llama", losses: tuple[Loss, ...] =
 
 
 def guesses(pipeline: FragilePipeline) -> int:
-    return sum(control.rows[0][2] - 1 for control in pipeline.log if control.has_guesses)
+    return sum(control.rows[0][2] - 1 for control in pipeline.log if control.has_draft_tokens)
 
 
 @pytest.fixture(autouse=True)

@@ -165,19 +165,19 @@ def test_a_seed_gives_the_same_tokens_alone_and_in_a_split_batch(model: Model):
 def test_speculative_decoding_changes_no_token(model: Model):
     prompt, pipeline = [1, 2, 3, 4, 5, 6, 7, 8] * 3, Pipeline(model)
     assert pipeline.run(wanted(1, prompt, 10, GREEDY)) == [model.greedy(prompt, 10)]
-    assert any(step.has_guesses for step in pipeline.steps) == pipeline.stages[0].can_guess
+    assert any(step.has_draft_tokens for step in pipeline.steps) == pipeline.stages[0].can_speculate
 
 
 def test_a_model_drafts_its_own_tokens_also_after_a_rejection(model: Model):
     draft = Pipeline(model, drafts=True).stages[0].draft
     assert draft is not None
-    draft.read(PROMPT, 30)
-    assert draft.unread(PROMPT) == 10
-    drafted = draft.guess(PROMPT, 4, lambda _: SampleInput(GREEDY, 0))
+    draft.prefill(PROMPT, 30)
+    assert draft.uncached(PROMPT) == 10
+    drafted = draft.propose(PROMPT, 4, lambda _: SampleInput(GREEDY, 0))
     assert drafted == model.greedy(PROMPT, 4)
     corrected = [*PROMPT, drafted[0], (drafted[1] + 1) % VOCABULARY]
-    assert draft.unread(corrected) == 1
-    assert draft.guess(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == model.greedy(corrected, 4)
+    assert draft.uncached(corrected) == 1
+    assert draft.propose(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == model.greedy(corrected, 4)
 
 
 def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Model):

@@ -100,6 +100,6 @@ class PatientPipeline(StaggeredPipeline):
         self.waits: list[tuple[int, float]] = []
 
     def _wait(self, seconds: float) -> bool:
-        if seconds and (control := next(iter(self.head._pending)).control).has_guesses:
+        if seconds and (control := next(iter(self.head._pending)).control).has_draft_tokens:
             self.waits.append((control.rows[0][2], seconds))
         return super()._wait(seconds)

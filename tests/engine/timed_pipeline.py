@@ -95,7 +95,7 @@ class TimedPipeline:
             max_rows=sessions,
             vocab_size=100,
             sessions=SessionTable(sessions, CONTEXT_TOKENS),
-            can_guess=False,
+            can_speculate=False,
             draft=None,
             token_array=list,
         )

@@ -40,10 +40,10 @@ class DraftModel:
         self._own_vocab_size = seat.vocab_size
         self._vocab_size = min(seat.vocab_size, vocab_size)
         self._context_tokens = self._longest_tokens = context_tokens
-        self._read: list[int] = []
+        self._cached: list[int] = []
         """The tokens in its caches."""
         self._caches = self._stage.make_cache()
-        self.can_guess = all(type(cache) is KVCache for cache in self._caches)
+        self.can_speculate = all(type(cache) is KVCache for cache in self._caches)
         """Whether its KV cache can drop rejected draft tokens."""
 
     def set_limit(self, tokens: int) -> None:
@@ -52,43 +52,43 @@ class DraftModel:
 
     def forget(self) -> None:
         """Free the caches. Call this before another session is followed."""
-        self._read, self._caches = [], self._stage.make_cache()
+        self._cached, self._caches = [], self._stage.make_cache()
 
-    def unread(self, tokens: Sequence[int]) -> int:
-        """How many of `tokens` it has not read. If its caches have others in their place, these are cut off."""
-        shared = shared_length(self._read, list(tokens))
-        if wrong := len(self._read) - shared:
-            del self._read[shared:]
+    def uncached(self, tokens: Sequence[int]) -> int:
+        """How many of `tokens` are not in its KV cache. Other tokens in their place are dropped."""
+        shared = shared_length(self._cached, list(tokens))
+        if wrong := len(self._cached) - shared:
+            del self._cached[shared:]
             for cache in self._caches:
                 cache.trim(wrong)
         return len(tokens) - shared
 
     def can_follow(self, tokens: Sequence[int], further: int) -> bool:
-        """Whether it can read all `tokens` and `further` ones."""
-        new = tokens[len(self._read) :]
+        """Whether `tokens` and `further` ones fit its context and vocabulary."""
+        new = tokens[len(self._cached) :]
         return len(tokens) + further <= self._context_tokens and max(new, default=0) < self._own_vocab_size
 
-    def read(self, tokens: Sequence[int], most: int) -> None:
-        """Read at most that many of the unread `tokens`."""
-        self._run(tokens[len(self._read) : len(self._read) + most], gives_logits=False)
+    def prefill(self, tokens: Sequence[int], most: int) -> None:
+        """Prefill at most that many of the uncached `tokens`."""
+        self._run(tokens[len(self._cached) : len(self._cached) + most], gives_logits=False)
 
-    def guess(
+    def propose(
         self,
         tokens: Sequence[int],
         most: int,
         sampling: Callable[[Sequence[int]], SampleInput],
         stops: Collection[int] = (),
     ) -> list[int]:
-        """Draft what follows `tokens`, of which some must be unread: at most that many tokens, and none from one of `stops` on.
+        """Draft what follows `tokens`, of which some must be uncached: at most that many tokens, and none from one of `stops` on.
 
         `sampling` tells how the token after the given ones is sampled.
 
         Raises:
             MeshinferError: the model's logits are not numbers, or `sampling` has a bias for tokens that it does not know.
         """
-        known, new = list(tokens), tokens[len(self._read) :]
+        known, new = list(tokens), tokens[len(self._cached) :]
         if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
-            return self._guess_at_once(known, most, first, stops)
+            return self._propose_at_once(known, most, first, stops)
         while len(known) < len(tokens) + most:
             logits = self._run(new, gives_logits=True)
             (sample,) = sample_tokens(logits, [sampling(known)], self._vocab_size)
@@ -98,28 +98,28 @@ class DraftModel:
             known += new
         return known[len(tokens) :]
 
-    def _guess_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[int]:
-        """As `guess`, with one wait for the GPU: each step takes the token of the one before from the device."""
-        ids = mx.array(known[len(self._read) :], mx.int32)
+    def _propose_at_once(self, known: list[int], most: int, first: SampleInput, stops: Collection[int]) -> list[int]:
+        """As `propose`, with one wait for the GPU: each step takes the token of the one before from the device."""
+        ids = mx.array(known[len(self._cached) :], mx.int32)
         steps: list[SubmittedSamples] = []
         try:
             for index in range(first.index, first.index + most):
                 outputs: Any = self._stage(ids[None], (), self._caches)
                 steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
                 ids = steps[-1].tokens
-            guesses = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
+            drafted = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
         except MeshinferError:
             self.forget()
             raise
-        self._read = known + guesses[:-1]
-        guesses = list(takewhile(lambda token: token not in stops, guesses))
-        self.unread(known + guesses)
-        return guesses
+        self._cached = known + drafted[:-1]
+        drafted = list(takewhile(lambda token: token not in stops, drafted))
+        self.uncached(known + drafted)
+        return drafted
 
     def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
         outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)
         last = outputs[:, -1, :] if gives_logits else ()  # what is not evaluated is not computed
         evaluate = mx.async_eval if self._is_on_gpu and gives_logits else mx.eval  # sampling waits for the logits
         evaluate(last, self._stage.state_arrays(self._caches))
-        self._read += tokens
+        self._cached += tokens
         return last

@@ -174,7 +174,7 @@ def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress
         return None
     longest = longest_context(read_json(directory / CONFIG)) or load.placement.context_tokens
     draft = DraftModel(seat, longest, loaded.vocab_size)
-    if not draft.can_guess:
+    if not draft.can_speculate:
         log.warning("the draft model is not used: its KV cache cannot drop rejected draft tokens")
         return None
     return draft

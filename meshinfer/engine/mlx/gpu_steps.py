@@ -57,7 +57,7 @@ class GpuSteps:
         if not stage.is_last:
             outputs = tuple(mx.contiguous(array) for array in outputs)  # so that reading their bytes computes nothing
         else:
-            outputs = outputs[0] if control.has_guesses else outputs[:, -1, :]
+            outputs = outputs[0] if control.has_draft_tokens else outputs[:, -1, :]
         mx.async_eval(outputs, self._other_state(cache) if may_be_followed else stage.state_arrays(cache))
         return outputs
 

@@ -87,9 +87,9 @@ class Stepper:
         self._sessions = SessionTable[Entry, ReplayLog](max_rows, context_tokens)
         self._unrecorded: tuple[StepControl, mx.array, Any, Any] | None = None
         """The latest step, if it is not in the traces yet: control, token ids, outputs, caches."""
-        self.can_guess = all(type(cache) is KVCache for cache in seat.stage.make_cache())
+        self.can_speculate = all(type(cache) is KVCache for cache in seat.stage.make_cache())
         """Whether all KV caches of the model can drop rejected draft tokens."""
-        self._sessions.keeps_log_ends = not self.can_guess
+        self._sessions.keeps_log_ends = not self.can_speculate
         self.draft: DraftModel | None = None
         """The draft model, on the first stage."""
         self.recomputed_tokens = 0
@@ -325,7 +325,7 @@ class Stepper:
         matches = False
         if following and control and control.samples and not (control.operations or control.parts):
             decoded = control.cache, [number for number, _, _ in control.rows]
-            matches = not control.has_guesses and next(iter(self._decodes.items())) == decoded
+            matches = not control.has_draft_tokens and next(iter(self._decodes.items())) == decoded
         if following and not matches:
             following.undo()
         return following if matches else None
@@ -554,7 +554,7 @@ class Stepper:
                 expected=f"at most {self._max_rows} rows and {most} tokens",
             )
         guesses = control.samples and length > 1
-        if any(count > length for _, _, count in control.rows) or (guesses and (rows > 1 or not self.can_guess)):
+        if any(count > length for _, _, count in control.rows) or (guesses and (rows > 1 or not self.can_speculate)):
             raise ProtocolError(f"rows {control.rows} in a step of {length} tokens, sampling: {control.samples}")
         alone = control.recalls or control.parts
         if alone and (control.recalls * control.samples or [count for _, _, count in control.rows] != [length]):
