@@ -28,6 +28,33 @@ from meshinfer.testing.backend import FakeBackend
 
 EMBEDDINGS = {"/api/embed", "/api/embeddings", "/v1/embeddings"}
 """Always refused."""
+RELEASED_SCHEMAS = {
+    "anthropic_request": "AnthropicMessage Format MessagesBody OutputConfig Thinking TokenCount ToolChoice",
+    "bench": "BenchBody BenchResult",
+    "control": (
+        "DeletedInstance InstanceAnswer InstancesAnswer LatestPlacements LossesAnswer LostModels ModelEntry "
+        "PlaceOptions Placement PreviewsAnswer RunnerEntry Seat SeatAnswer StateAnswer TopologyAnswer "
+        "WithPlacement"
+    ),
+    "errors": "AnthropicDetails AnthropicError OllamaError OpenAiDetails OpenAiError",
+    "fetching": "FetchBody",
+    "invitation": "InvitationAnswer",
+    "models": "CatalogueAnswer KnownModel ModelAnswer ModelEntry ModelsAnswer TransferAnswer",
+    "ollama_models": "NamedModel PullBody",
+    "ollama_response": (
+        "CalledFunction ChatBody FunctionDefinition GenerateBody Message OllamaChat OllamaText Options ToolCall "
+        "ToolDefinition"
+    ),
+    "openai_chat": (
+        "ChatBody ChatChoice ChatCompletion ChatMessage Function FunctionDefinition Message OpenAiUsage Reasoning "
+        "StreamOptions StructuredOutputs Thinking ToolCall ToolDefinition"
+    ),
+    "openai_completions": "CompletionRequest OpenAiUsage StreamOptions StructuredOutputs TextChoice TextCompletion",
+    "openai_responses": "OpenAiResponse Reasoning ResponsesBody Text",
+    "pulling": "CancelledPull DeletedModel PullAnswer PullBody PullsAnswer",
+    "sign_in": "SignInBody",
+}
+"""By prefix. Generated clients name their types after them."""
 
 
 def _routes(app: Any) -> list[Route]:
@@ -56,6 +83,11 @@ def test_references_lead_to_schemas(routes: list[Route]) -> None:
     described = document(routes, needs_key=False)
     for name in re.findall(r"#/components/schemas/([^'\"]+)", str(described)):
         assert name in described["components"]["schemas"]
+
+
+def test_released_schemas_keep_their_names(routes: list[Route]) -> None:
+    released = {f"{prefix}.{name}" for prefix, names in RELEASED_SCHEMAS.items() for name in names.split()}
+    assert released - document(routes, needs_key=False)["components"]["schemas"].keys() == set()
 
 
 def test_each_route_that_reads_json_describes_its_body(routes: list[Route]) -> None:

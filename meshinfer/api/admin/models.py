@@ -269,7 +269,7 @@ class FetchingApi:
     def routes(self) -> list[Route]:
         return [Route("/models/fetch", self._fetch, methods=["POST"])]
 
-    @described(body=_FetchBody, media_types=(JSON, LINES))
+    @described(module="fetching", body=_FetchBody, media_types=(JSON, LINES))
     async def _fetch(self, request: Request) -> ProgressLines:
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)

@@ -18,7 +18,7 @@ class Description:
     """Types are those that pydantic can describe; None: there is no such part."""
 
     module: str = ""
-    """Where the endpoint is defined."""
+    """Determines the prefix of its schemas' names. By default, the module that defines the endpoint."""
     body: Any = None
     """The JSON in the request's body."""
     query: Any = None
@@ -36,7 +36,7 @@ def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:
     """Decorate an endpoint, or the adapter of a protocol, with the fields of its `Description`."""
 
     def mark(endpoint: _Endpoint) -> _Endpoint:
-        endpoint.__dict__["description"] = Description(module=endpoint.__module__, **facts)
+        endpoint.__dict__["description"] = Description(**{"module": endpoint.__module__} | facts)
         return endpoint
 
     return mark

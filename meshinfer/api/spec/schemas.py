@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import inspect
-import re
 import sys
 from functools import cache
 from typing import Any
@@ -15,6 +14,12 @@ from pydantic_core import core_schema
 
 REFERENCE = "#/components/schemas/"
 
+# Generated clients name their types after the schemas, so a module that moves keeps its prefix.
+_RELEASED_PREFIXES = {
+    "admin.instances": "control",
+    "admin.models": "pulling",
+    "openai.responses.request": "openai_responses",
+}
 # pydantic leaves these as they are if a validator runs before the limit is checked.
 _LIMITS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 
@@ -32,7 +37,8 @@ class Schemas:
             kind: anything that pydantic can validate.
             module: determines the prefix of class names, because several protocols have a `ChatBody`.
         """
-        prefix = re.sub(r"^meshinfer\.api\.(admin\.)?", "", module).replace(".", "_") + "."
+        module = module.removeprefix("meshinfer.api.")
+        prefix = _RELEASED_PREFIXES.get(module, module.removeprefix("admin.").replace(".", "_")) + "."
         schema = TypeAdapter(kind).json_schema(
             ref_template=f"{REFERENCE}{prefix}{{model}}", schema_generator=_WithDocstrings
         )
