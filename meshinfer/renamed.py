@@ -4,7 +4,7 @@
 
 `RENAMED` lists moved modules, and renamed classes and functions as `old.module:OldName`. `RENAMED_MEMBERS` lists the
 renamed arguments of functions and the renamed attributes of classes. Both can lead to `meshinfer.retired`, whose
-modules are imported only when an old name is used.
+modules are imported only when an old name is used. Names are relative to `meshinfer`, except those in `meshinfer_testing`.
 """
 
 from __future__ import annotations
@@ -310,21 +310,51 @@ RENAMED = {
     "serving.model_files.piece_messages": "models.transfer.messages",
     "serving.model_files.remote_pulls": "serving.model_files.pulls",
     "serving.model_files.shares": "serving.model_files.spreading",
-    "testing.agent_faults": "testing.real_agents.agent_faults",
-    "testing.agent_group": "testing.real_agents.agent_group",
-    "testing.agent_witness": "testing.real_agents.agent_witness",
-    "testing.chaos_agents": "testing.real_agents.chaos_agents",
-    "testing.fault_proxy": "testing.real_agents.fault_proxy",
-    "testing.faulty_channels": "testing.real_agents.faulty_channels",
-    "testing.faulty_connections": "testing.real_agents.faulty_connections",
-    "testing.loop_pauses": "testing.real_agents.loop_pauses",
-    "testing.machine_faults": "testing.real_agents.machine_faults",
-    "testing.machines": "testing.real_agents.machines",
-    "testing.neighbours": "testing.real_agents.neighbours",
-    "testing.proxied_connections": "testing.real_agents.proxied_connections",
-    "testing.repair_story": "testing.real_agents.repair_story",
-    "testing.stream_client": "testing.real_agents.stream_client",
+    "testing.agent_faults": "meshinfer_testing.real_agents.agent_faults",
+    "testing.agent_group": "meshinfer_testing.real_agents.agent_group",
+    "testing.agent_witness": "meshinfer_testing.real_agents.agent_witness",
+    "testing.chaos_agents": "meshinfer_testing.real_agents.chaos_agents",
+    "testing.fault_proxy": "meshinfer_testing.real_agents.fault_proxy",
+    "testing.faulty_channels": "meshinfer_testing.real_agents.faulty_channels",
+    "testing.faulty_connections": "meshinfer_testing.real_agents.faulty_connections",
+    "testing.loop_pauses": "meshinfer_testing.real_agents.loop_pauses",
+    "testing.machine_faults": "meshinfer_testing.real_agents.machine_faults",
+    "testing.machines": "meshinfer_testing.real_agents.machines",
+    "testing.neighbours": "meshinfer_testing.real_agents.neighbours",
+    "testing.proxied_connections": "meshinfer_testing.real_agents.proxied_connections",
+    "testing.repair_story": "meshinfer_testing.real_agents.repair_story",
+    "testing.stream_client": "meshinfer_testing.real_agents.stream_client",
+    "testing.chaos": "meshinfer_testing.chaos",
+    "testing.chaos_simulation": "meshinfer_testing.chaos_simulation",
+    "testing.roles": "meshinfer_testing.roles",
+    "testing.failing_stages": "meshinfer_testing.failing_stages",
+    "testing.backend": "meshinfer_testing.backend",
+    "testing.text": "meshinfer_testing.text",
+    "testing.hub_server": "meshinfer_testing.hub_server",
+    "testing.large_model": "meshinfer_testing.large_model",
+    "testing.small_model": "meshinfer_testing.small_model",
+    "testing.tiny_model": "meshinfer_testing.tiny_model",
     # classes and functions
+    "testing.chaos:ObservedAnswer": "testing.guarantees:ObservedAnswer",
+    "testing.chaos:Reading": "testing.guarantees:Reading",
+    "testing.chaos:FILES_SLACK": "testing.guarantees:FILES_SLACK",
+    "testing.chaos:RUNNER_FILES_SLACK": "testing.guarantees:RUNNER_FILES_SLACK",
+    "testing.chaos:TYPED": "testing.guarantees:TYPED",
+    "testing.chaos:answer_violations": "testing.guarantees:answer_violations",
+    "testing.chaos:trace_violations": "testing.guarantees:trace_violations",
+    "testing.chaos:agreement_violations": "testing.guarantees:agreement_violations",
+    "testing.chaos:rest_violations": "testing.guarantees:rest_violations",
+    "testing.chaos:percentile": "testing.guarantees:percentile",
+    "testing.chaos_simulation:REST_SECONDS": "testing.witness:REST_SECONDS",
+    "testing.chaos_simulation:MEET_SECONDS": "testing.witness:MEET_SECONDS",
+    "testing.chaos_simulation:NODE_BYTES": "testing.witness:NODE_BYTES",
+    "testing.chaos_simulation:SPEED": "testing.witness:SPEED",
+    "testing.chaos_simulation:replays": "testing.witness:replays",
+    "testing.chaos_simulation:StepWitness": "testing.witness:StepWitness",
+    "testing.chaos_simulation:come_to_rest": "testing.witness:come_to_rest",
+    "testing.chaos_simulation:meet": "testing.witness:meet",
+    "testing.chaos_simulation:read_node": "testing.witness:read_node",
+    "testing.large_model:Tensors": "testing.random_model:Tensors",
     "base.threads:end_with_a_starved_thread": "base.threads:exit_on_thread_resource_error",
     "models.sources.peer:CHUNK_BYTES": "models.transfer.chunks:CHUNK_BYTES",
     "models.sources.peer:ReadChunk": "models.transfer.chunks:ReadChunk",
@@ -624,11 +654,11 @@ RENAMED_MEMBERS = {
     "planning.stage_hosts:NodeTraits": _ARITHMETIC,
     "planning.stage_hosts:StageHosts": {"room": "capacity"},
     "serving.machine.speed_probe:ProbePorts": _ARITHMETIC,
-    "testing.real_agents.agent_faults:AgentFaults": {"room": "group"},
-    "testing.real_agents.agent_witness:AgentWitness": {"room": "group"},
-    "testing.real_agents.agent_witness:idle_cpu": {"room": "group"},
-    "testing.real_agents.chaos_agents:AgentChaos": {"room": "group"},
-    "testing.real_agents.neighbours:play": {"room": "group"},
+    "meshinfer_testing.real_agents.agent_faults:AgentFaults": {"room": "group"},
+    "meshinfer_testing.real_agents.agent_witness:AgentWitness": {"room": "group"},
+    "meshinfer_testing.real_agents.agent_witness:idle_cpu": {"room": "group"},
+    "meshinfer_testing.real_agents.chaos_agents:AgentChaos": {"room": "group"},
+    "meshinfer_testing.real_agents.neighbours:play": {"room": "group"},
     "testing.other_planners:PlannerOutcome": {"house_seconds": "all_requests_seconds"},
     "serving.instances:Instance": {
         "is_half_made": "has_uncommitted_seats",
@@ -729,9 +759,13 @@ def resolve(module: str, name: str) -> Any:
     raise AttributeError(f"module {_PACKAGE}{module} has no attribute {name}")
 
 
+def _absolute(module: str) -> str:
+    return module if module.startswith("meshinfer_testing.") else _PACKAGE + module
+
+
 def _new_place(module: str, name: str) -> tuple[ModuleType, str] | None:
     new, _, new_name = RENAMED.get(f"{module}:{name}", f"{RENAMED.get(module, module)}:{name}").partition(":")
-    return None if (new, new_name) == (module, name) else (import_module(_PACKAGE + new), new_name)
+    return None if (new, new_name) == (module, name) else (import_module(_absolute(new)), new_name)
 
 
 class _ModuleWithOldNames(ModuleType):
@@ -773,7 +807,7 @@ class _ModuleWithOldNames(ModuleType):
         module = self._below_package()
         names = {*vars(self), *(old.partition(":")[2] for old in RENAMED if old.startswith(f"{module}:"))}
         if module in RENAMED:
-            names |= {name for name in dir(import_module(_PACKAGE + RENAMED[module])) if self._forwards(name)}
+            names |= {name for name in dir(import_module(_absolute(RENAMED[module]))) if self._forwards(name)}
         return sorted(names)
 
     def _below_package(self) -> str:
@@ -798,7 +832,7 @@ class _Finder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         module = fullname.removeprefix(_PACKAGE)
-        if module == fullname or module not in _WATCHED:
+        if module not in _WATCHED or _absolute(module) != fullname:
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.loader is None:  # a folder without __init__.py, such as a leftover with __pycache__
@@ -822,7 +856,7 @@ class _OldNames(Loader):
             self._present.exec_module(module)
             accept_old_members(module)
         elif self._module in RENAMED and self._module not in _OLD_PACKAGES:  # a package may be only passed through
-            module.__doc__ = import_module(_PACKAGE + RENAMED[self._module]).__doc__
+            module.__doc__ = import_module(_absolute(RENAMED[self._module])).__doc__
         if self._module in _OLD_MODULES or self._module in _OLD_PACKAGES:
             module.__class__ = _ModuleWithOldNames
 
@@ -830,7 +864,7 @@ class _OldNames(Loader):
         """The code that `python -m` runs."""
         if self._present:
             return self._present.get_code(fullname)
-        new = _PACKAGE + RENAMED.get(self._module, "")
+        new = _absolute(RENAMED.get(self._module, ""))
         run = f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)"
         return compile(run if self._module in RENAMED else "", fullname, "exec")
 
@@ -907,7 +941,7 @@ def _accepts(function: Any, args: tuple[Any, ...], named: dict[str, Any]) -> boo
 
 def _load(target: str) -> Any:
     module, _, name = target.partition(":")
-    return getattr(import_module(_PACKAGE + module), name)
+    return getattr(import_module(_absolute(module)), name)
 
 
 class _RetiredMember:

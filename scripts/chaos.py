@@ -36,8 +36,10 @@ import psutil
 from meshinfer.base.errors import MeshinferError
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing import chaos_simulation, churn, failing_stages
-from meshinfer.testing.chaos import (
+from meshinfer.testing import churn
+from meshinfer.testing.guarantees import percentile
+from meshinfer_testing import chaos_simulation, failing_stages
+from meshinfer_testing.chaos import (
     IN_OTHER_FORMS,
     OTHER_FORMS,
     PIPELINE,
@@ -46,15 +48,14 @@ from meshinfer.testing.chaos import (
     Scenario,
     machine_scenarios,
     memory_scenarios,
-    percentile,
     scenarios,
 )
-from meshinfer.testing.real_agents import chaos_agents, neighbours
-from meshinfer.testing.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
-from meshinfer.testing.real_agents.agent_witness import idle_cpu
-from meshinfer.testing.real_agents.faulty_channels import FaultyChannels
-from meshinfer.testing.real_agents.faulty_connections import FaultyConnections
-from meshinfer.testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer_testing.real_agents import chaos_agents, neighbours
+from meshinfer_testing.real_agents.agent_group import LITTLE_MEMORY_BYTES, MEMORY_BYTES, MODEL, AgentGroup, agent_group
+from meshinfer_testing.real_agents.agent_witness import idle_cpu
+from meshinfer_testing.real_agents.faulty_channels import FaultyChannels
+from meshinfer_testing.real_agents.faulty_connections import FaultyConnections
+from meshinfer_testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
 
 LOG = Path("build/chaos")
 REAL_AGENTS = 5
@@ -349,7 +350,7 @@ def main() -> int:
     report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC\n")
     report.say(f"{platform.platform()}, {psutil.cpu_count()} cores, Python {platform.python_version()}. Made by `{' '.join(['./scripts/chaos', *sys.argv[1:]])}`.")  # fmt: skip
     report.say(
-        "The promises are those of `meshinfer/testing/chaos.py`. A pause is the longest time that the first client waited "
+        "The promises are those of `meshinfer_testing/chaos.py`. A pause is the longest time that the first client waited "
         "for a token. 'Clients answered' leaves out those whose origin died."
     )
     rows: list[Row] = []

@@ -29,7 +29,7 @@ def main() -> None:
     sys.path.insert(0, str(given.checkout))
     names: list[str] = []
     members: list[str] = []
-    for file in sorted((given.checkout / "meshinfer").rglob("*.py")):
+    for file in sorted(given.checkout.glob("meshinfer*/**/*.py")):
         parts = [part for part in file.relative_to(given.checkout).with_suffix("").parts if part != "__init__"]
         if any(part.startswith("_") for part in parts):
             continue

@@ -16,8 +16,8 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.terminal import Table, out, print_json
-from meshinfer.testing.chaos import percentile
 from meshinfer.testing.churn import STAGES, Goodput, goodput
+from meshinfer.testing.guarantees import percentile
 
 MAX_AGENTS = 64
 """Simulating one minute with this many agents takes a few minutes."""

@@ -1,1 +1,4 @@
-"""Test tools: deterministic simulations of network, engine and whole agents, and fault injection for real agents."""
+"""What `meshinfer simulate`, `bench` and `doctor` test with: simulated networks and agents, a random model, child agents.
+
+Tools that only tests and scripts use are in `meshinfer_testing`.
+"""

@@ -3,10 +3,10 @@
     goodput   tokens per second of correct answers, while nodes die and restart in a Poisson process
     gaps      time between the tokens of an answer, with and without the failure of an unrelated node
 
-A third figure, the speed of an answer while its stages fail, is in `failing_stages`.
+A third figure, the speed of an answer while its stages fail, is in `meshinfer_testing.failing_stages`.
 
 Time is virtual: it consists of the protocol's waiting times and the assumed times for steps, loading and prompts
-(`chaos_simulation.SPEED`). Measurements with real processes are separate.
+(`witness.SPEED`). Measurements with real processes are separate.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos import ObservedAnswer, answer_violations
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, StepWitness, come_to_rest, read_node, replays
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.guarantees import ObservedAnswer, answer_violations
+from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, read_node, replays
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, GenerateRequest
 
@@ -60,7 +60,7 @@ class Goodput:
     pauses: list[float] = field(default_factory=list[float])
     """The longest wait for a token in each correct answer, including the first token."""
     violations: list[str] = field(default_factory=list[str])
-    """Violations of the guarantees of `testing.chaos`, for each client and at the end for all nodes. Errors are allowed while
+    """Violations of the guarantees of `testing.guarantees`, for each client and at the end for all nodes. Errors are allowed while
     too few nodes live, or while the origin has just restarted and knows too few nodes."""
 
     @property

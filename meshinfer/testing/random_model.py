@@ -7,7 +7,7 @@ layer, but rounding to 16 bits changes only near ties.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import astuple, dataclass
 from math import prod, sqrt
 from pathlib import Path
@@ -15,7 +15,11 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from meshinfer.testing.large_model import GROUP, Tensors, llama_layout, safetensors_header
+GROUP = 64
+"""Weights that share a scale and a bias."""
+_BYTES = {"U32": 4, "BF16": 2}
+
+Tensors = Mapping[str, tuple[str, tuple[int, ...]]]
 
 _GAINS = {"q_proj": 1.2, "k_proj": 1.2, "o_proj": 0.5, "down_proj": 0.5, "lm_head": 3.0}
 """Standard deviation of a matrix's outputs for normalised inputs; 1 for the others. Sharper attention and larger
@@ -62,6 +66,61 @@ def write_random_model(directory: Path, shape: LlamaShape) -> Path:
 def token_ids(text: str) -> list[int]:
     """The tokens of a response."""
     return [int(digits) for digits in text.split("w")[1:]]
+
+
+def llama_layout(
+    layers: int, hidden: int, inner: int, heads: int, kv_heads: int, vocabulary: int
+) -> tuple[dict[str, object], Tensors]:
+    """The config and the tensors of a Llama with 4-bit weights."""
+    config: dict[str, object] = {
+        "model_type": "llama",
+        "hidden_size": hidden,
+        "intermediate_size": inner,
+        "num_hidden_layers": layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": kv_heads,
+        "vocab_size": vocabulary,
+        "max_position_embeddings": 131_072,
+        "rms_norm_eps": 1e-5,
+        "tie_word_embeddings": False,
+        "quantization": {"group_size": GROUP, "bits": 4},
+    }
+    kv = hidden // heads * kv_heads
+    matrices = {
+        "self_attn.q_proj": (hidden, hidden),
+        "self_attn.o_proj": (hidden, hidden),
+        "self_attn.k_proj": (kv, hidden),
+        "self_attn.v_proj": (kv, hidden),
+        "mlp.gate_proj": (inner, hidden),
+        "mlp.up_proj": (inner, hidden),
+        "mlp.down_proj": (hidden, inner),
+    }
+    norm = ("BF16", (hidden,))
+    tensors = dict(_quantised("model.embed_tokens", vocabulary, hidden))
+    for layer in range(layers):
+        for name, shape in matrices.items():
+            tensors |= _quantised(f"model.layers.{layer}.{name}", *shape)
+        for name in ("input_layernorm", "post_attention_layernorm"):
+            tensors[f"model.layers.{layer}.{name}.weight"] = norm
+    tensors |= {"model.norm.weight": norm, **dict(_quantised("lm_head", vocabulary, hidden))}
+    return config, tensors
+
+
+def safetensors_header(tensors: Tensors) -> tuple[bytes, int]:
+    """The beginning of a file with these tensors, and the size of their data, which follows in the same order."""
+    header: dict[str, object] = {}
+    end = 0
+    for name, (dtype, shape) in tensors.items():
+        begin, end = end, end + _BYTES[dtype] * prod(shape)
+        header[name] = {"dtype": dtype, "shape": shape, "data_offsets": (begin, end)}
+    text = json.dumps(header).encode()
+    return len(text).to_bytes(8, "little") + text, end
+
+
+def _quantised(name: str, rows: int, columns: int) -> Iterator[tuple[str, tuple[str, tuple[int, ...]]]]:
+    yield f"{name}.weight", ("U32", (rows, columns // 8))
+    yield f"{name}.scales", ("BF16", (rows, columns // GROUP))
+    yield f"{name}.biases", ("BF16", (rows, columns // GROUP))
 
 
 def _data(tensors: Tensors) -> Iterator[bytes]:

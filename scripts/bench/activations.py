@@ -19,9 +19,9 @@ from typing import Any, get_args
 
 import platformdirs
 
-from meshinfer.testing.real_agents.agent_group import MODEL
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from meshinfer_testing.real_agents.agent_group import MODEL
 from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, pulled, split, wait_until
 from scripts.bench.tensor import shown
 from scripts.bench.wires import Cable, machines

@@ -2,7 +2,7 @@
 
     PYTHONHASHSEED=0 python scripts/bench/failure_rates.py [--tokens 128 1024] [--rates 0 1e-4 1e-3 1e-2]
 
-The same measurement as in `./scripts/chaos` (`meshinfer/testing/failing_stages.py`), alone. It runs in virtual time, so the
+The same measurement as in `./scripts/chaos` (`meshinfer_testing/failing_stages.py`), alone. It runs in virtual time, so the
 result does not depend on the machine. With PYTHONHASHSEED, the same seed gives the same run. Exit code 0 only if every token was
 right and every cell met enough failures.
 
@@ -18,7 +18,7 @@ import sys
 import time
 from functools import partial
 
-from meshinfer.testing import failing_stages
+from meshinfer_testing import failing_stages
 
 
 def main() -> int:

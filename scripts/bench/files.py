@@ -33,9 +33,9 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_piece
 from meshinfer.models.transfer.download import Holder, PieceTransfers
 from meshinfer.models.transfer.exchange import fetch_from_all
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.transport.certificates import client_context, make_certificate, server_context
 from meshinfer.transport.piece_channel import PieceServer
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from scripts.bench.wires import Cable, enter, machines
 
 MODEL = ModelId("bench/files")

@@ -36,7 +36,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.hub_server import hub_server
+from meshinfer_testing.hub_server import hub_server
 
 MODEL = "bench/llama-8b-shape"
 SHAPE = {

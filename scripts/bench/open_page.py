@@ -26,9 +26,9 @@ import psutil
 from playwright.sync_api import Page, expect, sync_playwright
 
 from meshinfer.testing.agent_process import AgentProcessError
-from meshinfer.testing.real_agents.agent_group import AgentGroup, AgentGroupError, agent_group
-from meshinfer.testing.real_agents.machines import OneMachine
-from meshinfer.testing.small_model import small_model_store
+from meshinfer_testing.real_agents.agent_group import AgentGroup, AgentGroupError, agent_group
+from meshinfer_testing.real_agents.machines import OneMachine
+from meshinfer_testing.small_model import small_model_store
 
 QUESTION = "What is the capital of France?"
 ANSWER_TOKENS = "24"

@@ -24,9 +24,9 @@ import platformdirs
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer.testing.real_agents import agent_group as agents
-from meshinfer.testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
-from meshinfer.testing.real_agents.machines import OneMachine
+from meshinfer_testing.real_agents import agent_group as agents
+from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
+from meshinfer_testing.real_agents.machines import OneMachine
 
 WORDS = [
     "river",

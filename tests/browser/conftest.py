@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
-from meshinfer.testing.backend import FakeBackend
+from meshinfer_testing.backend import FakeBackend
 
 T = TypeVar("T")
 

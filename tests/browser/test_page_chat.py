@@ -10,8 +10,8 @@ import trio
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import NoRoom, PeerLost
-from meshinfer.testing.backend import Script
-from meshinfer.testing.text import tiny_tokenizer
+from meshinfer_testing.backend import Script
+from meshinfer_testing.text import tiny_tokenizer
 
 ANSWER = """<think>Let me see.</think>**Bold** and `code`, <img src=x onerror=alert(1)>, [bad](javascript:alert(1)), [good](https://example.org).
 

@@ -20,9 +20,9 @@ from meshinfer.models.catalogue import SMOLLM2_ID
 from meshinfer.models.store import ModelStore
 from meshinfer.testing import agent_process
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer.testing.hub_server import HubServer, hub_server
-from meshinfer.testing.small_model import small_model_store
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
+from meshinfer_testing.hub_server import HubServer, hub_server
+from meshinfer_testing.small_model import small_model_store
 
 MODEL, KEY = "test/SmolLM2", "s3cret"
 SECOND = "<i>laptop-2</i>"

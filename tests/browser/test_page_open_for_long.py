@@ -13,7 +13,7 @@ from playwright.sync_api import Page, expect
 
 from meshinfer.api.admin import events
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.backend import FakeBackend
+from meshinfer_testing.backend import FakeBackend
 
 NODES = 16
 INTERVAL_SECONDS = 0.02

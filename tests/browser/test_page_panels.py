@@ -19,8 +19,8 @@ from meshinfer.api.sign_in import SignInCookies
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.testing.backend import NODE_IDS, Script
 from meshinfer.topology.card import TransferReport
+from meshinfer_testing.backend import NODE_IDS, Script
 
 PANELS = ["chat", "models", "mesh", "activity", "connect"]
 NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input")]

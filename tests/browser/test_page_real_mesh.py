@@ -14,9 +14,9 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.real_agents.agent_group import agent_group
-from meshinfer.testing.real_agents.machines import OneMachine
-from meshinfer.testing.small_model import small_model_store
+from meshinfer_testing.real_agents.agent_group import agent_group
+from meshinfer_testing.real_agents.machines import OneMachine
+from meshinfer_testing.small_model import small_model_store
 
 QUESTION = "What are three benefits of walking every day?"
 LONG_MS = 120_000

@@ -16,8 +16,8 @@ from meshinfer.cli.settings import descriptions, format_value, kinds, parse_valu
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.models.pull import pull
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
 from meshinfer.transport.home_lock import note_api, one_agent
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from meshinfer.cli import app
 from meshinfer.cli.doctor import machine
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.testing.hub_server import hub_server
+from meshinfer_testing.hub_server import hub_server
 
 NODE = {
     "name": "anna",

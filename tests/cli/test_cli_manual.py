@@ -11,7 +11,7 @@ from meshinfer.cli.app import app
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
-SOURCES = sorted((ROOT / "meshinfer").rglob("*.py"))
+SOURCES = sorted([*ROOT.glob("meshinfer/**/*.py"), *ROOT.glob("meshinfer_testing/**/*.py")])
 TAKES_OPTIONS_OF = {"service install": "up"}
 COMMON = {"--home", "--api", "--api-key", "--json", "--help", "--verbose"}
 """Options that one sentence of the manual explains for all commands."""

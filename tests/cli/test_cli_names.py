@@ -13,7 +13,7 @@ from meshinfer.cli.app import app
 from meshinfer.cli.model_choice import model_among, model_to_get
 from meshinfer.cli.models import store_of
 from meshinfer.models.pull import pull
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 HELD = ["ana/Llama-3.2-1B-Coder", "ana/Qwen3-8B-tuned", "smollm2-135m", "smollm2-135m-lora", "tiny", "tiny-2"]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.small_model import small_model_store
+from meshinfer_testing.small_model import small_model_store
 
 
 @pytest.fixture(scope="session")

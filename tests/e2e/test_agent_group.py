@@ -1,11 +1,11 @@
-"""`testing.real_agents.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
+"""`meshinfer_testing.real_agents.agent_group`, the real agents of the chaos harness, restarts killed agents exactly once."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from meshinfer.testing.real_agents.agent_group import AgentGroup
-from meshinfer.testing.real_agents.machines import OneMachine
+from meshinfer_testing.real_agents.agent_group import AgentGroup
+from meshinfer_testing.real_agents.machines import OneMachine
 
 
 def test_restarting_agent_is_not_started_twice(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from mesh import FRANCE, ask
 
 from meshinfer.testing import agent_process
-from meshinfer.testing.real_agents.machines import SmallDisks
+from meshinfer_testing.real_agents.machines import SmallDisks
 
 pytestmark = [
     pytest.mark.root,

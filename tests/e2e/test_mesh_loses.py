@@ -12,7 +12,7 @@ import pytest
 from command import meshinfer
 from mesh import FRANCE, IS_EXACT, LocalMesh, RunningAnswer, ask, get, instances, local_mesh, memory_for_two, wait_until
 
-from meshinfer.testing.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
+from meshinfer_testing.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
 
 NAMES = ("alpha", "beta", "gamma")
 STORY = "Write a story about a laptop."

@@ -10,7 +10,7 @@ from command import meshinfer
 from meshinfer.base.ids import ModelId
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import agent
-from meshinfer.testing.hub_server import hub_server
+from meshinfer_testing.hub_server import hub_server
 
 REPOSITORY = ModelId("mlx-community/SmolLM2-135M-Instruct")
 

@@ -18,8 +18,8 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import RunningAgent, ending, start
-from meshinfer.testing.gpus import fake_gpus, gpu_line, gpu_uuid
 from meshinfer.transport.home_lock import pid_of
+from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
 

@@ -18,8 +18,8 @@ from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer
 from meshinfer.models.manifest import text_files
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
 from meshinfer.text.model import TextModel
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 SENTENCES = [
     "The cat sat on the mat, and the dog sat on the log.",

@@ -19,7 +19,7 @@ from meshinfer.engine.mlx.cpu.build import spare_mlx, targets
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.system import nvidia
-from meshinfer.testing.gpus import fake_gpus, gpu_line, gpu_uuid
+from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
 

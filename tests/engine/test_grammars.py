@@ -17,11 +17,11 @@ import pytest
 from meshinfer.base.ids import SessionId
 from meshinfer.pipeline.grammars import REMEMBERED_SECONDS, GrammarPrepared, GrammarProcess, were_used
 from meshinfer.pipeline.last_stage import LastStage
-from meshinfer.testing.text import write_tiny_text
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.model import TextModel
 from meshinfer.wire.records import GrammarReady, RunnerRecord, Sampling, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SessionStart, StepControl
+from meshinfer_testing.text import write_tiny_text
 
 SCHEMA = {
     "type": "object",

@@ -22,7 +22,7 @@ from meshinfer.models.sources.hub_gguf import gguf_files
 from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.sources.hub_repository import HubFile
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.hub_server import HubServer, hub_server
+from meshinfer_testing.hub_server import HubServer, hub_server
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "system"))
 

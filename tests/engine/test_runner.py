@@ -29,7 +29,6 @@ from pipeline_kit import (
 
 from meshinfer.base.errors import PeerLost, Refused
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.testing.real_agents.machine_faults import hang, why_not_hang
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.origin_channel import open_origin_channel
@@ -51,6 +50,7 @@ from meshinfer.wire.runner_control import (
     StopRunner,
 )
 from meshinfer.wire.steps import CacheOperation, StepControl
+from meshinfer_testing.real_agents.machine_faults import hang, why_not_hang
 
 REFUSAL_SECONDS = 0.5
 

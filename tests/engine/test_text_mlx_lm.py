@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from mlx_lm.tokenizer_utils import load
 
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.mlx_lm_files import tokenizer_defaults
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "f", "description": "d", "parameters": {"type": "object"}}}]
 CALL = {"id": "1", "type": "function", "function": {"name": "f", "arguments": '{"a": 1}'}}

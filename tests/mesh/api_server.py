@@ -18,7 +18,7 @@ import trio
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from meshinfer.testing.backend import FakeBackend
+from meshinfer_testing.backend import FakeBackend
 
 T = TypeVar("T")
 

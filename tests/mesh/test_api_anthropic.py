@@ -11,8 +11,8 @@ import trio
 from api_server import MODEL, Server, running
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.backend import FakeBackend, Script
-from meshinfer.testing.text import tiny_tokenizer
+from meshinfer_testing.backend import FakeBackend, Script
+from meshinfer_testing.text import tiny_tokenizer
 
 ASK: dict[str, Any] = {"model": MODEL, "max_tokens": 50, "messages": [{"role": "user", "content": "hello"}]}
 

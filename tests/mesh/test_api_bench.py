@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from meshinfer.cli.app import app
 from meshinfer.cli.bench import measuring
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.backend import NODE_IDS, Script
 from meshinfer.wire.messages import Place
+from meshinfer_testing.backend import NODE_IDS, Script
 
 PATH = "/bench/completions"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from api_server import ASK, MODEL, running
 
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 CACHED = 3
 

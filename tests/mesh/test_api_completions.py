@@ -11,8 +11,8 @@ import pytest
 from api_server import ASK, MODEL, Server, running
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.backend import FakeBackend, Script
-from meshinfer.testing.text import tiny_tokenizer
+from meshinfer_testing.backend import FakeBackend, Script
+from meshinfer_testing.text import tiny_tokenizer
 
 # The client marks this protocol as deprecated for OpenAI's own models.
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")

@@ -18,7 +18,7 @@ from api_server import ASK, Server, running
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 CHAT = "/v1/chat/completions"
 BODY = json.dumps(ASK).encode()

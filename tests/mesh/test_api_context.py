@@ -13,7 +13,7 @@ from api_server import ASK, MODEL, running
 
 from meshinfer.api import models
 from meshinfer.base.ids import ModelId
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 NODES = ["laptop-0", "laptop-1", "laptop-2"]
 LONG = [

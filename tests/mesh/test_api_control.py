@@ -11,8 +11,8 @@ from api_server import ASK, MODEL, running
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.testing.backend import NODE_IDS, FakeBackend, Script
-from meshinfer.testing.text import sentencepiece_tokenizer, write_tiny_text
+from meshinfer_testing.backend import NODE_IDS, FakeBackend, Script
+from meshinfer_testing.text import sentencepiece_tokenizer, write_tiny_text
 
 
 async def test_a_preview_can_be_posted_deleted_and_posted_again(tmp_path: Path):

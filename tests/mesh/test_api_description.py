@@ -24,7 +24,7 @@ from meshinfer.api.protocols import error_body
 from meshinfer.api.spec.openapi import document
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
-from meshinfer.testing.backend import FakeBackend
+from meshinfer_testing.backend import FakeBackend
 
 EMBEDDINGS = {"/api/embed", "/api/embeddings", "/v1/embeddings"}
 """Always refused."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from api_server import MODEL, running
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 
 async def test_copying_a_model_ends_with_complete(tmp_path: Path):

@@ -13,7 +13,7 @@ from api_server import MODEL, Server, running
 
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.polling import wait_until
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 T = TypeVar("T")
 HELLO = [{"role": "user", "content": "hello"}]

@@ -22,7 +22,7 @@ from meshinfer.base.errors import (
     ProtocolError,
     Refused,
 )
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 
 def _whole(client: openai.OpenAI, **options: Any) -> Any:

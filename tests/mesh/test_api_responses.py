@@ -12,7 +12,7 @@ import trio
 from api_server import MODEL, Server, running
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 ASK: dict[str, Any] = {"model": MODEL, "input": "hello", "temperature": 0}
 

@@ -21,8 +21,8 @@ from starlette.types import Message, Receive, Scope, Send
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.base.errors import BadInput
 from meshinfer.config import Settings
-from meshinfer.testing.backend import FakeBackend, Script
 from meshinfer.wire.requests import GenerateRequest
+from meshinfer_testing.backend import FakeBackend, Script
 
 CHAT = "/v1/chat/completions"
 

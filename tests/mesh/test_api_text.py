@@ -10,9 +10,9 @@ import pytest
 from api_server import ASK, MODEL, running
 
 from meshinfer.api.sampling_options import SamplingOptions
-from meshinfer.testing.backend import MODEL_ID, FakeBackend, Script
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.wire.records import Sampling
+from meshinfer_testing.backend import MODEL_ID, FakeBackend, Script
+from meshinfer_testing.text import tiny_tokenizer
 
 ROUTES: dict[str, dict[str, Any]] = {
     "/v1/chat/completions": ASK,

@@ -10,7 +10,7 @@ import openai
 import pytest
 from api_server import ASK, MODEL, Server, running
 
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 TOOLS: list[Any] = [
     {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": {}}}},

@@ -9,7 +9,7 @@ import trio
 from api_server import MODEL, OFFLINE, running
 
 from meshinfer.api.clients import CLIENTS, Client
-from meshinfer.testing.backend import FakeBackend, Script
+from meshinfer_testing.backend import FakeBackend, Script
 
 ANSWER = "Paris."
 CHAT_OLLAMA = """from langchain_ollama import ChatOllama

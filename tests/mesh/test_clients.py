@@ -26,8 +26,8 @@ import trio
 from api_server import MODEL, OFFLINE, Server, running
 
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.backend import FakeBackend, Script
 from meshinfer.wire.requests import GenerateRequest
+from meshinfer_testing.backend import FakeBackend, Script
 
 PROGRAMS = Path(__file__).parent / "clients"
 PAGE = Path(__file__).parents[2] / "docs" / "clients.md"

@@ -15,26 +15,24 @@ import trio.testing
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.placement.repairs import REPAIR_SECONDS
-from meshinfer.testing.chaos import (
+from meshinfer.testing.cluster import Cluster
+from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations
+from meshinfer.testing.witness import NODE_BYTES, SPEED, read_node
+from meshinfer.topology.placement import Placement, Seat
+from meshinfer_testing.chaos import (
     IN_OTHER_FORMS,
     OTHER_FORMS,
     Fault,
     Form,
-    ObservedAnswer,
     Outcome,
     Part,
-    Reading,
     Scenario,
-    answer_violations,
     faults_not_made,
     holder_now,
     memory_scenarios,
-    rest_violations,
     scenarios,
 )
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, play, read_node
-from meshinfer.testing.cluster import Cluster
-from meshinfer.topology.placement import Placement, Seat
+from meshinfer_testing.chaos_simulation import play
 
 SEEDS = 1
 SCENARIOS = scenarios()

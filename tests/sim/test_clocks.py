@@ -12,10 +12,10 @@ import time
 import pytest
 import trio
 
-from meshinfer.testing.chaos import HOUR_SECONDS, scenarios
-from meshinfer.testing.chaos_simulation import play
 from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks, shared_time
 from meshinfer.testing.network import SimNetwork
+from meshinfer_testing.chaos import HOUR_SECONDS, scenarios
+from meshinfer_testing.chaos_simulation import play
 
 SCENARIOS = {scenario.name: scenario for scenario in scenarios()}
 

@@ -13,10 +13,10 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.placement.demand import SPARE_SECONDS, Use
-from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import SPEED
 
 ONE_PLACE = Workload(1024, 1)
 SLOW = replace(SPEED, step_seconds=0.1)

@@ -16,9 +16,9 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.remembered_loads import FILE_NAME
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import SPEED
 from meshinfer.wire.messages import Place
 
 A, B, C, LARGE = map(ModelId, ("a", "b", "c", "large"))

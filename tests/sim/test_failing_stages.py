@@ -3,8 +3,8 @@
 from dataclasses import replace
 from itertools import islice, takewhile
 
-from meshinfer.testing import failing_stages
-from meshinfer.testing.failing_stages import STAGES, AnswerPace, Cell, deaths, play
+from meshinfer_testing import failing_stages
+from meshinfer_testing.failing_stages import STAGES, AnswerPace, Cell, deaths, play
 
 
 def test_resuming_beats_restarting_when_stages_fail() -> None:

@@ -17,11 +17,11 @@ from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, with_mesh
 from meshinfer.testing.engine import FakeRunner
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.fake_channel import FakeChannel
+from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement

@@ -22,9 +22,9 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.seats.epochs import DELETED_SECONDS
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import LEASE, PLACE, Lease, LeaseAnswer, Place, Placed
 

@@ -7,11 +7,11 @@ import trio
 from whole_agents import three_of
 
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.chaos import FREED_SECONDS
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeRunner
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.runner_control import AgentMessage, OriginGone
+from meshinfer_testing.chaos import FREED_SECONDS
 
 WORKLOAD = Workload(context_tokens=4096, concurrency=4)
 PROMPT, SEED, TOKENS = (1, 2, 3), 5, 1000

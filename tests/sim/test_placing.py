@@ -22,9 +22,9 @@ from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import MAX_PLANNINGS, PlannerService
 from meshinfer.serving.sessions.service import Sessions
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.topology.card import LAST_EPOCH
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode

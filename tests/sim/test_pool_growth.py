@@ -15,10 +15,10 @@ from meshinfer.base.errors import DeadlineExceeded, NoRoom
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeRunner, FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import SPEED
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 

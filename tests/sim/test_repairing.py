@@ -21,10 +21,10 @@ from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
 from meshinfer.serving.seats.ledger import WARM_SECONDS
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import NODE_BYTES
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import NODE_BYTES
 from meshinfer.wire.messages import Deletion, Done, Lease, LeaseAnswer, Place, SeatRef
 
 MOST_EPOCHS = 6

@@ -22,10 +22,10 @@ from meshinfer.serving.machine.speed_process import ProbeQuestion
 from meshinfer.serving.placement.slow_placements import CALM_SECONDS, Patience
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import SPEED
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import SPEED
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport

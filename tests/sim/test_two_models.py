@@ -14,9 +14,9 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.election import elect
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, replays
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
 from meshinfer.wire.messages import Place
 
 SMALL = replace(model_card(layer_bytes=(2 * MIB,) * 6), model_id=ModelId("phantom/small"), digest="5a" * 24)

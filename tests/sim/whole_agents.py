@@ -13,9 +13,9 @@ from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed
+from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.messages import Place
 
 SMALL_MODEL = model_card(layer_bytes=(8 * MIB,) * 4)

@@ -21,11 +21,11 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.downloads import as_if_everywhere, fetches
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.hub_server import HubServer, OnlyHeader, hub_server
-from meshinfer.testing.large_model import llama_on_hub
 from meshinfer.testing.phantoms import MIDDLING, WIRE, Phantom, PhantomNode
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
 from meshinfer.wire.messages import HubModel
+from meshinfer_testing.hub_server import HubServer, OnlyHeader, hub_server
+from meshinfer_testing.large_model import llama_on_hub
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 LARGE, TINY = ModelId("owner/llama-70b"), ModelId("owner/tiny")
 SILENT = ProgressObserver()

@@ -18,9 +18,9 @@ from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.transfer.exchange import NotShared
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.transport.piece_channel import PieceChannel
 from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 SHAPES = {
     "model.embed_tokens.weight": (64, 1024),

@@ -27,8 +27,8 @@ from meshinfer.models.progress import Progress
 from meshinfer.models.pull import pull
 from meshinfer.models.sources import http_download as downloads
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from meshinfer_testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 REPOSITORY = "owner/tiny"
 MODEL_FILES = {"chat_template.jinja", "config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"}

@@ -27,7 +27,7 @@ from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub import HubSource
 from meshinfer.models.sources.wheel import SMOLLM2, PinnedWheel, WheelSource, fetch_by_http, fetch_by_pip
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 
 def ignore(_: Progress) -> None:

@@ -31,8 +31,8 @@ from meshinfer.models.sources import gguf
 from meshinfer.models.sources.other_stores import find_model, found_models, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.system.files import write_atomically
-from meshinfer.testing.hub_server import HubServer, hub_server
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from meshinfer_testing.hub_server import HubServer, hub_server
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 MINE, REPOSITORY, POCKET = ModelId("own/mine"), ModelId("owner/tiny"), ModelId("ollama/pocket-135m")
 WEIGHTS = "model.safetensors"

@@ -26,8 +26,8 @@ from meshinfer.models.manifest import check_info, decode_manifest, encode_manife
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
 from meshinfer.wire.messages import ModelChunkRequest, ModelFile, ModelInfo
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

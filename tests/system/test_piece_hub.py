@@ -25,7 +25,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer import piece_queue
 from meshinfer.models.transfer.download import Download
 from meshinfer.models.transfer.hub_sender import BACK_OFF_SECONDS, HubSender
-from meshinfer.testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
+from meshinfer_testing.hub_server import PAGE, REVISION, HubServer, Reply, hub_server
 
 WEIGHTS = "model.safetensors"
 SOURCE = f"{TINY}@{REVISION}"

@@ -21,8 +21,8 @@ from meshinfer.models.transfer import process as piece_process
 from meshinfer.models.transfer.messages import StartDownload, StopDownload
 from meshinfer.models.transfer.piece_files import PieceFiles
 from meshinfer.models.transfer.process import PieceProcess
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.wire.messages import Done, ModelInfo
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 SHAPES = {f"model.layers.{layer}.mlp.up_proj.weight": (1024, 1024) for layer in (0, 1)}

@@ -18,8 +18,8 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_BYTES
 from meshinfer.models.transfer.whole_files import fetch_from_peer
-from meshinfer.testing.tiny_model import describe_tiny
 from meshinfer.wire.messages import ChannelOffer
+from meshinfer_testing.tiny_model import describe_tiny
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.testing.real_agents.machines import needs_root
+from meshinfer_testing.real_agents.machines import needs_root
 
 SYSTEMD = "/lib/systemd/systemd"
 

@@ -40,11 +40,11 @@ from meshinfer.serving.model_files.hub_models import FoundOnHub
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.hub_server import REVISION, HubServer, hub_server
-from meshinfer.testing.tiny_model import safetensors_bytes, write_tiny_model
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import HubModel
+from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
+from meshinfer_testing.tiny_model import safetensors_bytes, write_tiny_model
 
 MODEL = ModelId("owner/split")
 LAYERS = 4

@@ -8,10 +8,10 @@ import psutil
 import pytest
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.testing.text import write_tiny_text
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
 from meshinfer.text.text_process import TextProcess, TextProcesses
+from meshinfer_testing.text import write_tiny_text
 
 CHAT = [{"role": "user", "content": "hello 😀 <|im_end|>"}]
 

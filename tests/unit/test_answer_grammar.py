@@ -8,11 +8,11 @@ import pytest
 from llguidance import LLMatcher
 from tokenizers import Tokenizer
 
-from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
 
 TEXT = grammar_of("regex", "Paris|Rome")
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "object", "properties": {}}}}

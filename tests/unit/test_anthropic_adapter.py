@@ -11,9 +11,9 @@ from meshinfer.api.anthropic.conversation import signature_with
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages, parse_messages, to_input
 from meshinfer.api.dialect import AnswerFormat, Choice, Ended, GenerationInput, RequestFacts, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 HELLO = {"role": "user", "content": "hello"}
 BASE: dict[str, Any] = {"model": "fake/tiny", "max_tokens": 100, "messages": [HELLO]}

@@ -8,8 +8,8 @@ from tokenizers import processors
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.prompts import tokenised_prompts
 from meshinfer.base.ids import ModelId
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 
 @pytest.mark.parametrize("text", ["hello", "<s>hello"])

@@ -21,11 +21,11 @@ from meshinfer.models.transfer.chunks import CHUNK_BYTES
 from meshinfer.models.transfer.text_cache import TextCache
 from meshinfer.models.transfer.whole_files import cancellable, fetch_from_peer
 from meshinfer.serving.model_files.files import ModelFiles
-from meshinfer.testing.text import tiny_tokenizer, write_tiny_text
-from meshinfer.testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
+from meshinfer_testing.text import tiny_tokenizer, write_tiny_text
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.formats.runnable import check_model, is_supported
 from meshinfer.models.formats.safetensors import read_tensor_headers
-from meshinfer.testing.tiny_model import SHAPES, safetensors_bytes, write_tiny_model
+from meshinfer_testing.tiny_model import SHAPES, safetensors_bytes, write_tiny_model
 
 WHOLE = safetensors_bytes()
 

@@ -16,7 +16,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import WholeModel
 from meshinfer.models.verification import VerifiedPieces
 from meshinfer.retired.model_files import PieceVerifier
-from meshinfer.testing.tiny_model import describe_tiny, write_tiny_model
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 

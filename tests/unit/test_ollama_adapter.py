@@ -16,10 +16,10 @@ from meshinfer.api.ollama.request import DEFAULT_SAMPLING, parse_chat, parse_gen
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.planning.model_card import LayerCard, TensorBytes
 from meshinfer.testing.cards import model_card
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import tiny_tokenizer
 
 HELLO = [{"role": "user", "content": "hello"}]
 CHAT: dict[str, Any] = {"model": "fake/tiny", "messages": HELLO}

@@ -14,10 +14,10 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.chat import ChatBody, ChatDialect, parse_chat, to_ask
 from meshinfer.api.openai.fields import IGNORED, NOT_SERVED
 from meshinfer.base.errors import NoRoom, UnknownModel
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated, Waiting
+from meshinfer_testing.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hi"}]}
 TOOL: dict[str, Any] = {"type": "function", "function": {"name": "f"}}

@@ -12,10 +12,10 @@ from meshinfer.api.dialect import Choice, Ended, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.completions import CompletionBody, CompletionDialect, parse_completion
 from meshinfer.api.openai.fields import IGNORED, NOT_SERVED
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "prompt": "once"}
 MODEL = TextModel(tiny_tokenizer(), None, {}, (), None, "secret")

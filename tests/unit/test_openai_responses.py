@@ -12,9 +12,9 @@ from meshinfer.api.errors import BadParameter, NotFound, UnsupportedParameter
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.store import Remembered, ResponseMemory
 from meshinfer.base.errors import PeerLost
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 BASE: dict[str, Any] = {"model": "fake/tiny", "input": "hello"}
 FACTS = RequestFacts("0123456789abcdef" * 2, 1)

@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, pre_tokenizers
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.testing.text import (
+from meshinfer.text.chat_template import ChatTemplate, Shield
+from meshinfer.text.model import TextModel
+from meshinfer_testing.text import (
     CHAT_TEMPLATE,
     SPECIAL_TOKENS,
     sentencepiece_tokenizer,
     tiny_tokenizer,
     write_tiny_text,
 )
-from meshinfer.text.chat_template import ChatTemplate, Shield
-from meshinfer.text.model import TextModel
 
 
 @pytest.fixture(scope="module")

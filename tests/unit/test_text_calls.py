@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.text.tool_calls.formats import CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import OWN_FORMATS
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import tiny_tokenizer
 
 PARSERS = (
     *("json_tools", "qwen3_coder", "glm47", "longcat", "minimax_m2", "minicpm5", "muse_spark", "pythonic", "gemma4"),

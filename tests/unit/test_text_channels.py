@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from tokenizers import Tokenizer
 
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import tiny_tokenizer
 
 
 def _tokenizer() -> Tokenizer:

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 ONE_SYSTEM_FIRST = (
     "{% for m in messages %}{% if m.role == 'system' and not loop.first %}{{ raise_exception('late') }}{% endif %}"

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer
 
 
 def _metaspace() -> Tokenizer:

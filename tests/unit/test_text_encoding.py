@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text import chat_template as word_finder
 from meshinfer.text.chat_template import ChatTemplate, WordFinder
 from meshinfer.text.encoding import PIECE_CHARS, PromptTooLong
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 TEMPLATE = ChatTemplate("{% for m in messages %}{{ m.content }}{% endfor %}", {}, datetime.now)
 MODEL = TextModel(tiny_tokenizer(), TEMPLATE, {}, (), None, "secret")

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
-from meshinfer.testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.infill import FORMS, PREFIX, SUFFIX, InfillForm, can_infill
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import sentencepiece_tokenizer, tiny_tokenizer, write_tiny_text
 
 
 def model_with(directory: Path, tokenizer: Tokenizer, form: InfillForm) -> TextModel:

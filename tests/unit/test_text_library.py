@@ -10,9 +10,9 @@ import trio
 import trio.testing
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.testing.text import write_tiny_text
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import KEPT, SAME_SECONDS, TextLibrary
+from meshinfer_testing.text import write_tiny_text
 
 
 async def test_concurrent_requests_load_a_model_once(tmp_path: Path):

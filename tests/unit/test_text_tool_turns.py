@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from meshinfer.testing.text import tiny_tokenizer
 from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer_testing.text import tiny_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "add", "description": "é", "parameters": {"type": "object"}}}]
 CALLS = [

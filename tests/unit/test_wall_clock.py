@@ -24,9 +24,9 @@ MAY_READ_IT = {
     "models/store.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
     "runner.py": "age of a file",
     "text/model.py": "chat templates that contain the date",
-    "testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
+    "meshinfer_testing/real_agents/chaos_agents.py": "comparison with timestamps in logs",
     "testing/clocks.py": "replaces the wall clock of simulated nodes",
-    "testing/real_agents/repair_story.py": "comparison with timestamps in logs",
+    "meshinfer_testing/real_agents/repair_story.py": "comparison with timestamps in logs",
     "transport/libp2p/hardening.py": "message numbers that differ after each start",
 }
 READS_IT = re.compile(r"\btime\.(time|time_ns|localtime|gmtime|ctime)\b|\b(datetime|date)\.(now|utcnow|today)\b")
@@ -45,8 +45,8 @@ USE_TRIOS_CLOCK = ("base", "topology", "planning", "wire", "mesh", "serving", "a
 def test_only_the_listed_files_read_the_wall_clock() -> None:
     root = Path(meshinfer.__file__).parent
     found = {
-        str(path.relative_to(root))
-        for path in root.rglob("*.py")
+        path.relative_to(root.parent).as_posix().removeprefix("meshinfer/")
+        for path in (*root.rglob("*.py"), *root.with_name("meshinfer_testing").rglob("*.py"))
         if "_vendor" not in path.parts and READS_IT.search(path.read_text(encoding="utf-8"))
     }
     assert found == MAY_READ_IT.keys()

@@ -125,10 +125,10 @@ def _installed(distribution: metadata.Distribution, stem: str) -> Generator[tupl
 
 
 def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tuple[str, bytes]]:
-    package = Path(meshinfer.__file__).parent
-    for path in sorted(package.rglob("*")):
+    clone = Path(meshinfer.__file__).parents[1]
+    for path in sorted([*clone.glob("meshinfer/**/*"), *clone.glob("meshinfer_testing/**/*")]):
         if path.is_file() and "__pycache__" not in path.parts:
-            yield f"meshinfer/{path.relative_to(package).as_posix()}", path.read_bytes()
+            yield path.relative_to(clone).as_posix(), path.read_bytes()
     about = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
     yield f"{stem}.dist-info/METADATA", about.encode()
     yield f"{stem}.dist-info/WHEEL", _SOURCE_WHEEL.encode()

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from meshinfer.base.ids import NodeId
 from meshinfer.serving.placement.election import elect
-from meshinfer.testing.chaos import BETWEEN, OF_RUNNERS, Fault, Part, Scenario, holder_now
 from meshinfer.topology.placement import Placement, Seat
+from meshinfer_testing.chaos import BETWEEN, OF_RUNNERS, Fault, Part, Scenario, holder_now
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 The token at position p depends only on the prompt, the seed and p, so equal requests get equal answers.
 `FakeBackend.script` controls the next requests: a given answer, a failure before or after some tokens, a load that waits
-for an event, silence. The tokenizer is that of `testing.text`, with real files. Placements, instances and refusals are real
+for an event, silence. The tokenizer is that of `meshinfer_testing.text`, with real files. Placements, instances and refusals are real
 values.
 
 Not modelled: memory that changes over time, changing links, longer prefill for longer prompts.
@@ -32,13 +32,13 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream
-from meshinfer.testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
+from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 MODEL_ID = ModelId("fake/tiny")
 NODE_IDS = (NodeId("12D3KooWFakeA"), NodeId("12D3KooWFakeB"), NodeId("12D3KooWFakeC"))

@@ -1,6 +1,6 @@
 r"""A TCP proxy that injects network faults, immediately or at given times.
 
-    python -m meshinfer.testing.real_agents.fault_proxy --listen 127.0.0.1:7001 --to 127.0.0.1:7000 \
+    python -m meshinfer_testing.real_agents.fault_proxy --listen 127.0.0.1:7001 --to 127.0.0.1:7000 \
         --delay 0.1 --jitter 0.02 --rate 600000 --at 10:down.rate=1000 --at 20:reset
 
 It needs no root and works on every system. Each connection has two directions: `up` (from the dialling side) and `down`.
@@ -318,7 +318,7 @@ async def _main(given: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        prog="python -m meshinfer.testing.real_agents.fault_proxy",
+        prog="python -m meshinfer_testing.real_agents.fault_proxy",
         description="A TCP proxy that injects network faults.",
     )
     parser.add_argument("--listen", type=_address, default=("127.0.0.1", 0), metavar="HOST:PORT")

@@ -17,8 +17,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from meshinfer.testing.real_agents.machines import OneMachine, needs_root
-from meshinfer.testing.real_agents.proxied_connections import (
+from meshinfer_testing.real_agents.machines import OneMachine, needs_root
+from meshinfer_testing.real_agents.proxied_connections import (
     NEW_NETWORK,
     Pair,
     ProxiedConnection,

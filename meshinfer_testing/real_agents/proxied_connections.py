@@ -22,7 +22,7 @@ from typing import NamedTuple
 import trio
 import trio.from_thread
 
-from meshinfer.testing.real_agents.fault_proxy import DIRECTIONS, FaultProxy, Faults
+from meshinfer_testing.real_agents.fault_proxy import DIRECTIONS, FaultProxy, Faults
 
 NEW_NETWORK = 0x40000000
 """CLONE_NEWNET, which the standard library has since Python 3.12."""

@@ -26,10 +26,10 @@ import psutil
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.chaos import ObservedAnswer, percentile
-from meshinfer.testing.real_agents.agent_group import AgentGroup, AgentGroupError
-from meshinfer.testing.real_agents.machines import OneMachine
-from meshinfer.testing.real_agents.stream_client import Question, ask
+from meshinfer.testing.guarantees import ObservedAnswer, percentile
+from meshinfer_testing.real_agents.agent_group import AgentGroup, AgentGroupError
+from meshinfer_testing.real_agents.machines import OneMachine
+from meshinfer_testing.real_agents.stream_client import Question, ask
 
 AGENTS = 5
 HERE, THERE = ModelId("local/here"), ModelId("local/there")

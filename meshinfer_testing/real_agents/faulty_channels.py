@@ -19,8 +19,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from meshinfer.testing.real_agents.machines import CabledMachines, needs_root
-from meshinfer.testing.real_agents.proxied_connections import ProxiedConnection, ProxiedConnections
+from meshinfer_testing.real_agents.machines import CabledMachines, needs_root
+from meshinfer_testing.real_agents.proxied_connections import ProxiedConnection, ProxiedConnections
 
 CONTROL_PORT = 7000
 """The port of every agent."""

@@ -40,11 +40,11 @@ import trio.testing
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.chaos_simulation import NODE_BYTES, SPEED, replays
 from meshinfer.testing.churn import STAGES
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
 from meshinfer.wire.requests import Generated, Waiting
 
 RATES = (0.0, 1e-4, 1e-3, 1e-2)

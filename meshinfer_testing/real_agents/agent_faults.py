@@ -1,4 +1,4 @@
-"""Makes the faults of `testing.chaos` on real agents.
+"""Makes the faults of `meshinfer_testing.chaos` on real agents.
 
 Faults are made from outside the product: with signals, virtual cables, full disks, or the faults of
 `machine_faults`. The available faults depend on the environment (`machines`); a partition, for example,
@@ -14,21 +14,22 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import product
 
-from meshinfer.testing.chaos import BETWEEN, HOUR_SECONDS, Deed, ObservedAnswer
-from meshinfer.testing.real_agents.agent_group import CONTEXT_TOKENS, MODEL, AgentGroup, AgentGroupError, get
-from meshinfer.testing.real_agents.fault_proxy import Faults
-from meshinfer.testing.real_agents.faulty_channels import FaultyChannels
-from meshinfer.testing.real_agents.faulty_connections import FaultyConnections
-from meshinfer.testing.real_agents.machine_faults import (
+from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer_testing.chaos import BETWEEN, HOUR_SECONDS, Deed
+from meshinfer_testing.real_agents.agent_group import CONTEXT_TOKENS, MODEL, AgentGroup, AgentGroupError, get
+from meshinfer_testing.real_agents.fault_proxy import Faults
+from meshinfer_testing.real_agents.faulty_channels import FaultyChannels
+from meshinfer_testing.real_agents.faulty_connections import FaultyConnections
+from meshinfer_testing.real_agents.machine_faults import (
     hang,
     kill_for_memory,
     kills_for_memory_work,
     refuse_memory,
     why_not_hang,
 )
-from meshinfer.testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
-from meshinfer.testing.real_agents.stream_client import Question, ask
-from meshinfer.testing.roles import Roles
+from meshinfer_testing.real_agents.machines import CabledMachines, OneMachine, SkewedClocks, SmallDisks
+from meshinfer_testing.real_agents.stream_client import Question, ask
+from meshinfer_testing.roles import Roles
 
 LONG = Question("Say in one word what this is: " + "laptop " * (CONTEXT_TOKENS // 2), 2)
 """A question whose prompt needs more memory than the runner has allocated so far."""

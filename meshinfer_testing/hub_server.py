@@ -1,6 +1,6 @@
 """A small model hub on loopback, for tests: the hub's file list, its files with ranges, and its errors.
 
-python -m meshinfer.testing.hub_server owner/name=DIRECTORY …     # then pull with HF_ENDPOINT=http://127.0.0.1:PORT
+python -m meshinfer_testing.hub_server owner/name=DIRECTORY …     # then pull with HF_ENDPOINT=http://127.0.0.1:PORT
 """
 
 from __future__ import annotations

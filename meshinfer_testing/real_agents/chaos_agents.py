@@ -3,7 +3,7 @@
     with agent_group(OneMachine, store, 5) as group:
         outcome = AgentChaos(group).play(scenario, seed)
 
-The scenarios and checks are the same as in the simulation (`testing.chaos`). The state of the agents comes from their API
+The scenarios and checks are the same as in the simulation (`meshinfer_testing.chaos`). The state of the agents comes from their API
 and the kernel (`agent_witness`), faults are made by `agent_faults`, and the agents' logs are analysed by
 `repair_story`.
 
@@ -26,28 +26,16 @@ import httpx
 
 from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer.testing.chaos import (
-    HOUR_SECONDS,
-    Deed,
-    Fault,
-    ObservedAnswer,
-    Outcome,
-    Part,
-    Reading,
-    Scenario,
-    answer_violations,
-    faults_not_made,
-    rest_violations,
-    trace_violations,
-)
-from meshinfer.testing.real_agents.agent_faults import AgentFaults, deeds_on
-from meshinfer.testing.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, instances
-from meshinfer.testing.real_agents.agent_witness import AgentWitness, read_agent
-from meshinfer.testing.real_agents.machines import OneMachine, SkewedClocks
-from meshinfer.testing.real_agents.repair_story import came_too_late, phases_of
-from meshinfer.testing.real_agents.stream_client import Question, ask
-from meshinfer.testing.roles import Roles
+from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations, trace_violations
 from meshinfer.topology.placement import Placement
+from meshinfer_testing.chaos import HOUR_SECONDS, Deed, Fault, Outcome, Part, Scenario, faults_not_made
+from meshinfer_testing.real_agents.agent_faults import AgentFaults, deeds_on
+from meshinfer_testing.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, instances
+from meshinfer_testing.real_agents.agent_witness import AgentWitness, read_agent
+from meshinfer_testing.real_agents.machines import OneMachine, SkewedClocks
+from meshinfer_testing.real_agents.repair_story import came_too_late, phases_of
+from meshinfer_testing.real_agents.stream_client import Question, ask
+from meshinfer_testing.roles import Roles
 
 log = logging.getLogger(__name__)
 

@@ -7,7 +7,8 @@ import time
 from collections.abc import Sequence
 from itertools import pairwise
 
-from meshinfer.testing.chaos import Fault, ObservedAnswer
+from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer_testing.chaos import Fault
 
 PHASES = {
     "noticed": "was interrupted after",

@@ -1,6 +1,6 @@
 """Observes real agents through their API and the kernel: while idle (`read_agent`) and during a run (`AgentWitness`).
 
-The witness polls twice a second, as often as runners report. It checks two guarantees of `testing.chaos` during the run:
+The witness polls twice a second, as often as runners report. It checks two guarantees of `meshinfer_testing.chaos` during the run:
 
 6.  No runner computes in an older epoch than its agent holds. The exception is an epoch that finishes its sessions after
     two sides of a partition have reconnected.
@@ -23,9 +23,9 @@ import httpx
 import psutil
 
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer.testing.chaos import Reading
-from meshinfer.testing.real_agents.agent_group import HTTP, AgentGroup, get
-from meshinfer.testing.real_agents.machines import OneMachine
+from meshinfer.testing.guarantees import Reading
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, get
+from meshinfer_testing.real_agents.machines import OneMachine
 
 LOOK_SECONDS = 0.5
 NEWS_LOOKS = 2

@@ -24,9 +24,9 @@ import httpx
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.testing import agent_process
 from meshinfer.testing.agent_process import AgentProcessError, RunningAgent
-from meshinfer.testing.chaos import PIPELINE
-from meshinfer.testing.real_agents.machines import OneMachine
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from meshinfer_testing.chaos import PIPELINE
+from meshinfer_testing.real_agents.machines import OneMachine
 
 MODEL = ModelId("smollm2-135m")
 CONTEXT_TOKENS = 512

@@ -1,0 +1,6 @@
+"""Test tools that no command uses: fault scenarios, fault injection for real agents, and fake backends, hubs and GPUs.
+
+The product never imports this package. The simulator, which `meshinfer simulate` runs, is `meshinfer.testing`.
+"""
+
+import meshinfer  # noqa: F401  # pyright: ignore[reportUnusedImport] - `meshinfer.renamed` must see our modules load
