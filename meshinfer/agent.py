@@ -36,14 +36,13 @@ from meshinfer.mesh.build_version import build_version
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.models.parts import PartStore
-from meshinfer.models.progress import Progress, ProgressObserver
-from meshinfer.models.pull_notes import running_pulls
+from meshinfer.models.progress import Progress, ProgressObserver, running_pulls
 from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.exchange import PieceExchange
 from meshinfer.models.transfer.process import PieceProcess
-from meshinfer.models.transfer.text_cache import TextCache
 from meshinfer.models.transfer.throttling import RightOfWay
+from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
@@ -61,10 +60,9 @@ from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.hub_models import HubModels
-from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
+from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
 from meshinfer.serving.model_files.spare_copies import keep_spare_copies
 from meshinfer.serving.model_files.spreading import Spreading
-from meshinfer.serving.model_files.transfers import Transfers
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import OriginChannel, ThisNode

@@ -58,7 +58,7 @@ def list_models(
 ) -> None:
     """List the models of this node and of the mesh (if an agent runs), those of other programs here, and some to pull."""
     from meshinfer.models.catalogue import catalogue
-    from meshinfer.models.pull_notes import running_pulls
+    from meshinfer.models.progress import running_pulls
     from meshinfer.models.sources.other_stores import not_stored
 
     store = store_of(home)

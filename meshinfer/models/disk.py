@@ -1,18 +1,28 @@
-"""File operations of the model store: durable and atomic publishing, disk space, readable errors."""
+"""The disk of the model store: atomic publishing, free space, readable errors, and whether the disk is connected."""
 
 from __future__ import annotations
 
 import errno
+import logging
+import os
 import shutil
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
-from meshinfer.system.files import sync
+from meshinfer.models.formats.filenames import MANIFEST
+from meshinfer.system.files import sync, write_atomically
 
+# ruff: noqa: PTH110, PTH114 - the methods of `Path` raise if a disk does not respond
+
+log = logging.getLogger(__name__)
+
+_NOTE = "models-directory"
+_MOUNT_ROOTS = tuple(map(Path, ("/Volumes", "/media", "/run/media", "/mnt")))
+"""Where systems mount external disks."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _GONE = (errno.EIO, errno.ENODEV, errno.ENXIO, errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN)
 _FORBIDDEN = (errno.EACCES, errno.EPERM, errno.EROFS)
@@ -89,3 +99,86 @@ def disk_errors(directory: Path) -> Generator[None]:
                 f"the disk of {directory} does not answer ({error.strerror})", do="connect it, and try again"
             ) from error
         raise
+
+
+class ModelsDirectory:
+    """Detects whether `root`, the store of `home`, is available. It may be on an external or a network disk.
+
+    A disk that is not connected often leaves an empty directory, its mount point. Files written there would fill the
+    system's disk, and be hidden when the disk returns. So the home records the directory once it has been in use
+    (`HOME/models-directory`), and from then on a directory without a store means that its disk is missing.
+
+    Without a home it is never missing. Methods block.
+    """
+
+    def __init__(self, root: Path, home: Path | None = None) -> None:
+        self._root, self._home = root, home
+        self._was_missing = False
+
+    def is_missing(self) -> bool:
+        """Whether the directory's disk is disconnected or does not respond."""
+        if self._home is None or (self._root.parent == self._home and not os.path.islink(self._root)):
+            return False
+        try:
+            with os.scandir(self._root) as entries:
+                is_used = any(
+                    each.name in (".locks", ".parts") or os.path.exists(Path(each, MANIFEST)) for each in entries
+                )
+        except FileNotFoundError:
+            return self._is_noted() or not self._can_be_created()
+        except OSError:
+            return True
+        if is_used:
+            self._note()
+        return not is_used and self._is_noted() and not os.path.ismount(self._root)
+
+    def report_change(self) -> None:
+        """Log if the disk was disconnected or reconnected since the last call."""
+        is_missing = self.is_missing()
+        if is_missing and not self._was_missing:
+            log.warning("%s; its models are unavailable until the disk is connected", self._what())
+        elif self._was_missing and not is_missing:
+            log.info("the models' directory %s is back", self._root)
+        self._was_missing = is_missing
+
+    def require(self) -> None:
+        """Call this before writing.
+
+        Raises:
+            Refused: the disk is missing.
+        """
+        if self.is_missing():
+            assert self._home is not None
+            anew = f"delete {self._home / _NOTE}" if self._is_noted() else "create the directory"
+            raise Refused(self._what(), do=f"connect its disk; to begin an empty store in this place, {anew}")
+
+    def create(self) -> None:
+        """Create the directory for its first use. Raises as `require`."""
+        self.require()
+        (self._root / ".locks").mkdir(parents=True, exist_ok=True)
+        self.is_missing()  # records it in the home
+
+    def _what(self) -> str:
+        return f"the models' directory {self._root} is missing"
+
+    def _can_be_created(self) -> bool:
+        """Whether a directory that was never used is clearly on a disk that is connected."""
+        if self._root.is_symlink():
+            return False
+        root = self._root.resolve()
+        if mounts := next((each for each in _MOUNT_ROOTS if root.is_relative_to(each)), None):
+            return any(os.path.ismount(each) for each in root.parents if each.is_relative_to(mounts))
+        return root.parent.is_dir() or root.is_relative_to(Path.home())
+
+    def _is_noted(self) -> bool:
+        assert self._home is not None
+        try:
+            return (self._home / _NOTE).read_bytes() == os.fsencode(self._root)
+        except OSError:
+            return False
+
+    def _note(self) -> None:
+        assert self._home is not None
+        if not self._is_noted():
+            with suppress(OSError):  # a full home must not hide the models
+                write_atomically(self._home / _NOTE, os.fsencode(self._root))

@@ -36,11 +36,10 @@ import xxhash
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.disk import directory_name, disk_errors, paths_like, require_free
+from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, require_free
 from meshinfer.models.divided_tensors import write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info
-from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.pieces import (
     ENDS,
     EVERY,

@@ -3,23 +3,41 @@
 A pull runs for minutes in its own thread. After each chunk it calls its `ProgressObserver`, which reports the progress and raises
 `Stopped` if the job should end. The files on disk are then in the same state as after a kill, and the next pull
 continues from them.
+
+A pull may run in a process of the command line, so it also writes its progress to the directory of the unfinished model each
+second; a stale file belongs to a pull that was killed. The rate of the last large download is stored for plans.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import ClassVar
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import ModelId
+from meshinfer.base.units import MIB
+from meshinfer.models.disk import paths_like
+from meshinfer.system.files import write_atomically
 from meshinfer.topology.card import TransferReport
+from meshinfer.wire.codec import decode, encode
 
 CHUNK_BYTES = 1024 * 1024
 """Bytes that are read, hashed or copied between two calls of the `ProgressObserver`: less than 2 ms if cached, 20 ms on a slow disk."""
 RATE_SECONDS = 5.0
 """The time over which the rate is measured. Raising it shows changes of the network later."""
+NOTE_SECONDS = 1.0
+FRESH_SECONDS = 10.0
+"""A pull also rewrites its progress file while it hashes or waits for the hub."""
+_FILE = "progress"
+_RATE_FILE = ".download-rate"
+"""In the directory of the model store: bytes per second, as text."""
+_LEAST_BYTES = 16 * MIB
+"""A smaller download mostly measures connection setup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,3 +113,58 @@ class TransferMeter:
         """The progress as it is announced to other nodes."""
         now = self.progress
         return TransferReport(model_id, now.what[:128], now.done_bytes, now.total_bytes, round(self.bytes_per_second))
+
+
+# --- records for other processes -------------------------------------------------------------------
+
+
+def noted(model_id: ModelId, root: Path, progress: Callable[[Progress], None]) -> Callable[[Progress], None]:
+    """Wrap `progress` so that it also writes the progress to `root`, the directory of the unfinished model."""
+    meter, next_at = TransferMeter(), 0.0
+
+    def note(moment: Progress) -> None:
+        nonlocal next_at
+        progress(moment)
+        now = time.monotonic()
+        if now >= next_at:
+            next_at = now + NOTE_SECONDS
+            meter.measure(moment, now)
+            with suppress(OSError):  # the disk may be full, and the pull reports that
+                new = root / f"{_FILE}.new"
+                new.write_bytes(encode(meter.report(model_id)))
+                new.replace(root / _FILE)
+
+    return note
+
+
+def running_pulls(store: Path) -> tuple[TransferReport, ...]:
+    """The pulls that any process runs into the model store at `store`."""
+    found: list[TransferReport] = []
+    for path in paths_like(store / ".partial", f"*/{_FILE}"):
+        with suppress(OSError, ProtocolError):
+            if time.time() - path.stat().st_mtime < FRESH_SECONDS:
+                found.append(decode(TransferReport, path.read_bytes()))
+    return tuple(found)
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredDownload:
+    """How much was downloaded, and how long it took."""
+
+    byte_count: int = 0
+    seconds: float = 0.0
+
+
+def remember_rate(store: Path, transfer: MeasuredDownload) -> None:
+    """Record a download, if it was large enough to measure the rate."""
+    if transfer.byte_count >= _LEAST_BYTES and transfer.seconds > 0:
+        with suppress(OSError):
+            write_atomically(store / _RATE_FILE, f"{transfer.byte_count / transfer.seconds:.0f}".encode())
+
+
+def remembered_rate(store: Path) -> float:
+    """Bytes per second of the last large download to the model store; 0 if there was none."""
+    try:
+        return float(int((store / _RATE_FILE).read_text(encoding="ascii")))
+    except (OSError, ValueError):
+        return 0.0

@@ -28,11 +28,10 @@ from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.own_code import code_files, is_trusted
 from meshinfer.models.manifest import Manifest, Provenance, files_digest
-from meshinfer.models.progress import Progress, ProgressObserver, Stopped
-from meshinfer.models.pull_notes import noted, remember_rate
+from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
 from meshinfer.models.sources import choice
+from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
-from meshinfer.models.sources.interface import ChangingSource, SharingSource, Source
 from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.system.files import sizes_below
 from meshinfer.wire.messages import ModelInfo

@@ -32,13 +32,12 @@ from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.digests import sha256_of, verify_download
-from meshinfer.models.disk import directory_name, disk_errors, paths_like, publish_directory
+from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, stored_name
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
 from meshinfer.models.manifest import FORMAT, Manifest, Provenance, check_info, decode_manifest, encode_manifest
-from meshinfer.models.models_directory import ModelsDirectory
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver

@@ -12,7 +12,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.models import engine_jobs
-from meshinfer.models import pull_notes as download_rate
+from meshinfer.models import progress as download_rate
 from meshinfer.models.digests import digest_of
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull

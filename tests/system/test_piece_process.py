@@ -18,11 +18,9 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pull import pull
 from meshinfer.models.transfer import process as piece_process
-from meshinfer.models.transfer.messages import StartDownload, StopDownload
-from meshinfer.models.transfer.piece_files import PieceFiles
-from meshinfer.models.transfer.process import PieceProcess
+from meshinfer.models.transfer.download import PieceFiles
+from meshinfer.models.transfer.process import PieceProcess, StartDownload, StopDownload
 from meshinfer.wire.messages import Done, ModelInfo
-from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 
 TINY = ModelId("owner/tiny")
 SHAPES = {f"model.layers.{layer}.mlp.up_proj.weight": (1024, 1024) for layer in (0, 1)}
@@ -49,7 +47,7 @@ def processes() -> list[psutil.Process]:
     found: list[psutil.Process] = []
     for child in psutil.Process().children():
         with suppress(psutil.NoSuchProcess):  # also a zombie, which another test may have left
-            if "meshinfer.models.transfer.worker" in child.cmdline():
+            if "meshinfer.models.transfer.process" in child.cmdline():
                 found.append(child)
     return found
 

@@ -27,7 +27,7 @@ from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
-from meshinfer.models.transfer.text_cache import TextCache
+from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, hear_of_versions, is_superseded
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal

@@ -18,8 +18,7 @@ from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_BYTES
-from meshinfer.models.transfer.text_cache import TextCache
-from meshinfer.models.transfer.whole_files import cancellable, fetch_from_peer
+from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode

@@ -12,10 +12,8 @@ import trio.testing
 from trio.testing import MockClock
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.models.progress import Progress
-from meshinfer.models.pull_notes import noted, running_pulls
-from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
-from meshinfer.serving.model_files.transfers import Transfer, Transfers
+from meshinfer.models.progress import Progress, noted, running_pulls
+from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfer, Transfers
 
 MODEL = ModelId("owner/tiny")
 

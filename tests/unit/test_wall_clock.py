@@ -20,7 +20,7 @@ MAY_READ_IT = {
     "api/admin/recent_warnings.py": "times that the page shows",
     "cli/bench/measuring.py": "date of a measurement",
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
-    "models/pull_notes.py": "age of a file",
+    "models/progress.py": "age of a file",
     "models/store.py": "order of a model's versions: a hybrid logical clock, which moves past that of any other node",
     "runner.py": "age of a file",
     "text/model.py": "chat templates that contain the date",

@@ -28,7 +28,7 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
-from meshinfer.models.models_directory import ModelsDirectory
+from meshinfer.models.disk import ModelsDirectory
 from meshinfer.system.host import is_macos
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import UnusedGpu

@@ -1,4 +1,4 @@
-"""Decides which source a name or a path means.
+"""The interface of a source of models, and which source a name or a path means.
 
 A path is recognised by its content. A name means, in this order: a stored model, whose source is the one that it was
 pulled from; a model in another program's store; a known alias; a repository of the hub.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
@@ -19,18 +20,56 @@ from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole
 from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.ollama_names import ollama_id
+from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
 from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub_address import HUB_PREFIXES
-from meshinfer.models.sources.interface import Source
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.ollama_store import OllamaModel, models_in, read_manifest
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
-from meshinfer.models.store import ModelStore
+from meshinfer.models.store import ModelStore, PartialModel
 
 _REVISION = re.compile(r"/snapshots/[0-9a-f]{40}")
+
+
+class Source(Protocol):
+    """A model that can be pulled from somewhere."""
+
+    @property
+    def model_id(self) -> ModelId: ...
+
+    def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+        """Call `staging.begin` with the name and revision, and put the files into `staging.files`, continuing an earlier attempt.
+
+        Returns the SHA-256 by file name, as far as the source knows them. The store then verifies the files.
+        """
+        ...
+
+
+@runtime_checkable
+class ChangingSource(Source, Protocol):
+    """A source whose model can change between two pulls."""
+
+    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """A fingerprint that changes when the model does. Fast; raises the same errors as `fill`.
+
+        `held` is the version that is stored.
+        """
+        ...
+
+
+@runtime_checkable
+class SharingSource(Source, Protocol):
+    """A source on the internet, whose files other programs on this machine use too."""
+
+    transfer: MeasuredDownload
+    """The download of the weights."""
+
+    def share(self, directory: Path) -> None:
+        """Offer the stored and verified model in `directory` to them, without a copy."""
+        ...
 
 
 def is_path(what: str) -> bool:

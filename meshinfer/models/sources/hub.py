@@ -46,8 +46,7 @@ from meshinfer.models.formats.runnable import check_config, check_model, check_n
 from meshinfer.models.formats.safetensors import read_weight_map
 from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.manifest import Manifest
-from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.pull_notes import MeasuredDownload
+from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import (
     BaseModel,
     FindBase,

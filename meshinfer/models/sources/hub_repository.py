@@ -30,8 +30,7 @@ from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.safetensors import MAX_HEADER_BYTES
-from meshinfer.models.progress import ProgressObserver, Stopped
-from meshinfer.models.pull_notes import MeasuredDownload
+from meshinfer.models.progress import MeasuredDownload, ProgressObserver, Stopped
 from meshinfer.models.sources.http_download import (
     BUSY,
     MAX_PAUSE_SECONDS,

@@ -40,8 +40,7 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import StoredPieces, read_piece
 from meshinfer.models.transfer.chunks import FileRange, ReadChunk, ShortChunk, read_ranges
-from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceTransfers
-from meshinfer.models.transfer.piece_files import PieceFiles
+from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceFiles, PieceTransfers
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode

@@ -15,42 +15,44 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import ERRORS_BY_CODE, MeshinferError, PeerLost
+from meshinfer.base.ids import NodeId
 from meshinfer.base.threads import pause
 from meshinfer.base.units import MIB
-from meshinfer.models.parts import ModelPart
-from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of
-from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceTransfers, RunningDownload
-from meshinfer.models.transfer.messages import (
-    ANSWERS,
-    REQUESTS,
-    Begin,
-    DownloadReport,
-    Failure,
-    LookAtDownload,
-    OfferFiles,
-    StartDownload,
-    StopDownload,
+from meshinfer.models.parts import ModelPart, read_description
+from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of, numbers_in
+from meshinfer.models.transfer.download import (
+    Download,
+    DownloadOutcome,
+    Holder,
+    PieceFiles,
+    PieceTransfers,
+    RunningDownload,
 )
-from meshinfer.models.transfer.piece_files import PieceFiles
-from meshinfer.system.priority import set_session_nice
+from meshinfer.system.priority import lower_priority, set_session_nice, take_short_slices
 from meshinfer.system.processes import (
     SOCKET_ARGUMENT,
     MessageSocket,
     kill_child,
     module_command,
+    parent_socket,
     start_child,
 )
-from meshinfer.wire.messages import ChannelOffer
+from meshinfer.transport.certificates import Certificate
+from meshinfer.wire.codec import Registry
+from meshinfer.wire.messages import ChannelOffer, Done
 from meshinfer.wire.runner_control import TakeConnection
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,91 @@ NICE = 19
 """Priority while this node answers. Without answers it is the usual one, or transfers would wait for any other program."""
 ANSWER_SECONDS = 60.0
 """A process that does not answer for this long hangs, and is replaced. Answers take milliseconds, or seconds on a busy machine."""
+IDLE_SECONDS = 60.0
+"""The process takes 40 MB. It ends after this time without a request or a transfer."""
+
+
+# --- messages --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Begin:
+    """The first request."""
+
+    bind_host: str
+    certificate_der: bytes
+    certificate_pem: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class OfferFiles:
+    """As `PieceTransfers.offer_files`. The answer is a `ChannelOffer`."""
+
+    certificate_der: bytes
+    hosts: tuple[str, ...]
+    files: PieceFiles
+
+
+@dataclass(frozen=True, slots=True)
+class StartDownload:
+    """As `PieceTransfers.download`, and start it."""
+
+    number: int
+    """Identifies the download."""
+    part: str
+    """The directory of the part that stores the pieces."""
+    held: bytes
+    """The pieces that it has, as bits."""
+    wanted: tuple[int, ...]
+    holders: tuple[Holder, ...]
+    network_share: float
+
+
+@dataclass(frozen=True, slots=True)
+class LookAtDownload:
+    """The answer is a `DownloadReport`."""
+
+    number: int
+    network_share: float
+    """From now on."""
+
+
+@dataclass(frozen=True, slots=True)
+class StopDownload:
+    """End a download."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class DownloadReport:
+    """What has happened since the last look at a download."""
+
+    received_bytes: int
+    """Since the beginning."""
+    stored: tuple[int, ...]
+    is_over: bool
+    has_dialled: bool = False
+    damaged: tuple[tuple[int, tuple[NodeId, ...]], ...] = ()
+    hub_state: str = ""
+    """See `HubSender.state`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A MeshinferError."""
+
+    code: str
+    what: str
+    expected: str
+    do: str
+
+
+REQUESTS = Registry(Begin, OfferFiles, TakeConnection, StartDownload, LookAtDownload, StopDownload)
+ANSWERS = Registry(ChannelOffer, DownloadReport, Done, Failure)
+
+
+# --- in the agent ----------------------------------------------------------------------------------
 
 
 class PieceProcess(PieceTransfers):
@@ -148,7 +235,7 @@ class PieceProcess(PieceTransfers):
 
     def _start(self) -> MessageSocket:
         self._process, (ours,) = start_child(
-            module_command("meshinfer.models.transfer.worker", SOCKET_ARGUMENT),
+            module_command("meshinfer.models.transfer.process", SOCKET_ARGUMENT),
             sockets=1,
             stdout=subprocess.DEVNULL,
             cwd=tempfile.gettempdir(),
@@ -228,3 +315,98 @@ class _RemoteDownload:
             raise self._failure
         assert self._last is not None
         return DownloadOutcome(self._last.has_dialled, dict(self._last.damaged))
+
+
+# --- in the process --------------------------------------------------------------------------------
+
+
+class _Worker:
+    """Answers the agent's requests."""
+
+    def __init__(self, begin: Begin) -> None:
+        certificate = Certificate(begin.certificate_der, begin.certificate_pem)
+        self._transfers = PieceTransfers(begin.bind_host, certificate)
+        self._downloads: dict[int, tuple[Download, ModelPart, frozenset[int]]] = {}
+        """With the pieces that the agent knows to be stored."""
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._downloads) or self._transfers.is_serving
+
+    def answer(self, request: Any, connection: socket.socket | None) -> Any:
+        match request:
+            case OfferFiles():
+                return self._transfers.offer_files(request.certificate_der, request.hosts, request.files)
+            case TakeConnection() if connection is not None:
+                self._transfers.take(connection)
+            case StartDownload():
+                self._fetch(request)
+            case LookAtDownload():
+                return self._look(request.number, request.network_share)
+            case StopDownload(number) if number in self._downloads:
+                self._downloads.pop(number)[0].stop()
+            case _:
+                pass
+        return Done()
+
+    def _fetch(self, fetch: StartDownload) -> None:
+        root = Path(fetch.part)
+        if (found := read_description(root / "index")) is None:
+            raise PeerLost(f"{root} is gone")
+        part = ModelPart(root, *found, is_new=True)  # the agent says what is held: `held` may list a damaged piece
+        pieces = part.index.pieces
+        part.count_as_held(numbers_in(fetch.held, len(pieces)))
+        wanted = [pieces[number] for number in fetch.wanted]
+        download = Download(self._transfers.dial, fetch.holders, part, wanted, fetch.network_share)
+        self._downloads[fetch.number] = download, part, part.held
+        download.start()
+
+    def _look(self, number: int, network_share: float) -> DownloadReport:
+        if number not in self._downloads:
+            raise PeerLost("the process that transfers model files was started again")
+        download, part, known = self._downloads[number]
+        download.network_share = network_share
+        is_over, held = download.wait(0), part.held
+        if not is_over:
+            self._downloads[number] = download, part, held
+            return DownloadReport(
+                download.received_bytes, tuple(held - known), is_over=False, hub_state=download.hub_state
+            )
+        del self._downloads[number]
+        outcome = download.outcome()
+        damaged = tuple(outcome.damaged.items())
+        return DownloadReport(download.received_bytes, tuple(held - known), True, outcome.has_dialled, damaged)
+
+
+def main(descriptor: int) -> None:
+    end = parent_socket(descriptor)
+    end.settimeout(IDLE_SECONDS)
+    agent = MessageSocket(end, MAX_INDEX_BYTES)
+    # For systems without priorities of sessions.
+    lower_priority(10)
+    take_short_slices()
+    worker: _Worker | None = None
+    while True:
+        try:
+            data = agent.recv_bytes()
+        except TimeoutError:
+            if worker is not None and worker.is_busy:
+                continue
+            break
+        except EOFError:
+            break
+        request = REQUESTS.decode(data, MAX_INDEX_BYTES)
+        answer: Any = Done()
+        if isinstance(request, Begin):
+            worker = _Worker(request)
+        elif worker is not None:
+            try:
+                answer = worker.answer(request, agent.take_connection())
+            except MeshinferError as error:
+                answer = Failure(error.code, error.what, error.expected, error.do)
+        agent.send_bytes(ANSWERS.encode(answer))
+    os._exit(0)  # without waiting for threads
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

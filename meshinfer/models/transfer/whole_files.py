@@ -1,7 +1,7 @@
-"""Fetches a model from other nodes, so that only one node of the mesh has to pull it.
+"""Fetches whole files from other nodes: a complete model for the store, or only its text files for the `TextCache`.
 
-- Files normally arrive as pieces, and are only linked into the store here. They come in chunks if they are text files
-  for the `text_cache`, or if no holder has an index of pieces.
+- A model's files normally arrive as pieces (`exchange`), and are only linked into the store here. Text files come in
+  chunks. So do models without an index of pieces: those with their own code, and those on nodes of the first release.
 - Chunks are written in order, so a partial file is a prefix of the file, and a killed transfer resumes at its length.
 - A file gets its final name only if its SHA-256 matches the peer's manifest. Otherwise it is fetched once more, perhaps
   from another peer: the caller chooses the peer in `read_chunk`.
@@ -11,6 +11,8 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -22,12 +24,12 @@ import trio
 from meshinfer.base.errors import CorruptModel, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import digest_of, joint_digest, sha256_of
-from meshinfer.models.disk import require_free
+from meshinfer.models.disk import directory_name, disk_errors, publish_directory, require_free
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.engine_jobs import describe as describe_in_engine
 from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_weights
 from meshinfer.models.formats.own_code import code_files
-from meshinfer.models.manifest import check_info, files_digest
+from meshinfer.models.manifest import check_info, files_digest, text_files
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore, PartialModel
@@ -192,3 +194,57 @@ def _missing_bytes(files: Sequence[ModelFile], staging: PartialModel) -> int:
         if not (staging.files / file.name).is_file():
             missing += file.size_bytes - (half.stat().st_size if half.is_file() else 0)
     return missing
+
+
+class TextCache:
+    """The tokenizers of models that are not stored on this node, in `HOME/text/owner--name@<16 hex digits>/`.
+
+    Any node can be the origin of any request, for which it needs the model's text files but not its weights. A directory
+    is verified and then renamed to its place. Each version gets its own, and the old one is deleted. Only the agent uses it.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self._partial = root / ".partial"
+        self._publishing = trio.Lock()
+        shutil.rmtree(self._partial, ignore_errors=True)  # may be left over from a killed agent
+
+    async def fetch(self, info: ModelInfo, read_chunk: ReadChunk, watch: ProgressObserver | None = None) -> Path:
+        """The directory with the text files of `info`. Fetches them if they are not cached.
+
+        Raises:
+            ProtocolError: `info` is invalid.
+            CorruptModel: a file had the wrong digest twice.
+            PeerLost: the peer does not reply.
+        """
+        model_id = info.card.model_id
+        check_info(info, model_id)
+        place = self.root / f"{directory_name(model_id)}@{files_digest(info.files)}"
+        files = text_files(info)
+        if _is_whole(place, files):
+            return place
+        with disk_errors(self.root):
+            self._partial.mkdir(parents=True, exist_ok=True)
+            require_free(self.root, sum(file.size_bytes for file in files), f"fetching the tokenizer of {model_id}")
+            # Each fetch has its own directory, so two fetches at once (rare, and small) do not conflict before the rename.
+            with tempfile.TemporaryDirectory(dir=self._partial) as temporary:
+                scratch, made = Path(temporary), Path(temporary) / "made"
+                made.mkdir()
+                await fetch_files(info, files, made, scratch, read_chunk, watch or ProgressObserver())
+                async with self._publishing:
+                    await trio.to_thread.run_sync(self._publish, made, place, files)
+        return place
+
+    def _publish(self, made: Path, place: Path, files: tuple[ModelFile, ...]) -> None:
+        if _is_whole(place, files):
+            return  # another fetch has published the files in the meantime
+        shutil.rmtree(place, ignore_errors=True)
+        publish_directory(made, place)
+        for other in self.root.glob(f"{place.name.partition('@')[0]}@*"):
+            if other != place:
+                shutil.rmtree(other, ignore_errors=True)
+
+
+def _is_whole(place: Path, files: tuple[ModelFile, ...]) -> bool:
+    """Whether all files exist with the right sizes. Their digests were checked before they were published."""
+    return all((path := place / file.name).is_file() and path.stat().st_size == file.size_bytes for file in files)

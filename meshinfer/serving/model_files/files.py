@@ -29,10 +29,9 @@ from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
-from meshinfer.models.transfer.text_cache import TextCache
-from meshinfer.models.transfer.whole_files import cancellable, fetch_from_peer
+from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.model_files.transfers import Transfer, Transfers
+from meshinfer.serving.model_files.pulls import Transfer, Transfers
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode

@@ -16,8 +16,7 @@ import trio
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
-from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.pull_notes import remembered_rate
+from meshinfer.models.progress import ProgressObserver, remembered_rate
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode

@@ -1,4 +1,4 @@
-"""The pulls that clients of this node have requested, and the cancellation of pulls on other nodes.
+"""The running transfers to this node, which every node can show, and among them the pulls that clients have requested.
 
 Several clients may follow the same pull. It is cancelled when the last of them leaves, unless it was begun for the
 background. What has arrived is kept, and the next pull continues.
@@ -7,15 +7,16 @@ background. What has arrived is kept, and the next pull continues.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager
+from typing import TypeVar
 
 import trio
 
 from meshinfer.base.errors import MeshinferError, NodeLeaving, Refused
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.models.progress import Progress, Stopped
-from meshinfer.serving.model_files.transfers import Transfer, Transfers
+from meshinfer.models.progress import Progress, Stopped, TransferMeter
+from meshinfer.topology.card import TransferReport
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import CANCEL_PULL, ModelInfoRequest, PullCancelled
@@ -26,6 +27,53 @@ Get = Callable[[ModelId, Callable[[Progress], None]], Awaitable[None]]
 """Gets a model to this node, from wherever it is."""
 CALL_SECONDS = 10.0
 """The process of a pull has five seconds to stop."""
+
+
+class Transfer:
+    """A transfer of a model's files to this node."""
+
+    def __init__(self, model_id: ModelId) -> None:
+        self.model_id = model_id
+        self._meter = TransferMeter()
+
+    def note(self, progress: Progress) -> None:
+        self._meter.measure(progress, trio.current_time())
+
+    @property
+    def progress(self) -> Progress:
+        return self._meter.progress
+
+    @property
+    def bytes_per_second(self) -> float:
+        """0 if the rate is not known yet."""
+        return self._meter.bytes_per_second
+
+    def report(self) -> TransferReport:
+        return self._meter.report(self.model_id)
+
+
+_T = TypeVar("_T", bound=Transfer)
+
+
+class Transfers:
+    """All transfers to this node that run in its agent."""
+
+    def __init__(self) -> None:
+        self._running: list[Transfer] = []
+
+    @contextmanager
+    def running(self, transfer: _T) -> Generator[_T]:
+        """Show `transfer` while this context is open."""
+        self._running.append(transfer)
+        try:
+            yield transfer
+        finally:
+            self._running.remove(transfer)
+
+    def reports(self) -> tuple[TransferReport, ...]:
+        """The transfers that have received bytes, one per model."""
+        found = {each.model_id: each.report() for each in self._running if each.progress.total_bytes}
+        return tuple(found.values())
 
 
 class Pull(Transfer):
