@@ -1,4 +1,4 @@
-"""Records the public names of a release, which tests/system/test_renamed.py then demands of all later code.
+"""Records the public names of a release, which tests/releases/test_renamed.py then demands of all later code.
 
     python scripts/public_names.py CHECKOUT third        # writes {names,members}_of_third_release.txt
 
@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-DATA = Path(__file__).parents[1] / "tests" / "system" / "data"
+DATA = Path(__file__).parents[1] / "tests" / "releases" / "data"
 
 
 def main() -> None:

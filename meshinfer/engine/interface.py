@@ -7,7 +7,7 @@ The scheduler decides in terms of sessions and positions (`wire.steps`), and an 
 outside the engine: they are passed on, but never computed with. So they may be lazy, and a GPU is waited for only where the
 engine needs a result. Between processes they are plain buffers (`wire.frames.Tensor`).
 
-An engine and its stages are used by one thread. `tests/engine/test_engine_conformance.py` checks every engine in `ENGINES`.
+An engine and its stages are used by one thread. `tests/engine/test_conformance.py` checks every engine in `ENGINES`.
 """
 
 from __future__ import annotations

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -41,10 +40,6 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "sim"))
-
-from simulated_mesh import SimulatedMesh
-
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh import announcement, gossip
 from meshinfer.testing.network import GOSSIP, SimNetwork
@@ -52,6 +47,7 @@ from meshinfer.testing.phantoms import forty_sites
 from meshinfer.testing.probes import SimProbes
 from meshinfer.wire.messages import PING, PING_FOR_ME, PULL_VIEW, VIEW_DIGESTS
 from scripts.bench.gossip_crowd import Crowd, CrowdNetwork
+from tests.sim.simulated_mesh import SimulatedMesh
 
 LOOK_SECONDS = 0.25
 """Precision of the times until all nodes know something."""

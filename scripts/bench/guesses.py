@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 import statistics
-import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -62,9 +61,8 @@ def follow(prompt: Sequence[int], answer: Sequence[int]) -> list[int]:
 def step_times(directory: Path) -> dict[int, float]:
     """Seconds of CPU time that a step takes, by its number of guesses."""
     prepare_process()
-    sys.path.insert(0, str(ROOT / "tests" / "engine"))
-    from resume_kit import wanted  # noqa: PLC0415 - after prepare_process
-    from test_prompt_cache import GREEDY, RealPipeline  # noqa: PLC0415
+    from tests.pipeline.resume_kit import wanted  # noqa: PLC0415 - after prepare_process
+    from tests.pipeline.test_prefix_cache import GREEDY, RealPipeline  # noqa: PLC0415
 
     pipeline, times = RealPipeline(directory), dict[int, list[float]]()
     run_step = pipeline._run_step  # noqa: SLF001

@@ -21,7 +21,6 @@ import argparse
 import json
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from dataclasses import asdict, dataclass
@@ -29,12 +28,9 @@ from pathlib import Path
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
-
-from mesh import MODEL, local_mesh
-
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from tests.e2e.mesh import MODEL, local_mesh
 
 LAYERS = 30
 """Number of layers of the small model: a multiple of each --seats."""

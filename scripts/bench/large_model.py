@@ -28,15 +28,12 @@ from typing import Any
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
-
-from mesh import LocalMesh, get, local_mesh, wait_until
-
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.hub_server import hub_server
+from tests.e2e.mesh import LocalMesh, get, local_mesh, wait_until
 
 MODEL = "bench/llama-8b-shape"
 SHAPE = {

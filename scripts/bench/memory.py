@@ -13,7 +13,6 @@ Models with random weights are made and stored in DIRECTORY.
 from __future__ import annotations
 
 import argparse
-import sys
 import tempfile
 import threading
 import time
@@ -23,14 +22,11 @@ from typing import Any
 
 import httpx
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
-
-from mesh import LocalMesh, local_mesh
-
 from meshinfer.base.units import MIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from scripts.bench.large_model import make_in_process
+from tests.e2e.mesh import LocalMesh, local_mesh
 
 SHAPES = ((512, 1), (2048, 1), (1024, 4))
 """Contexts and sessions."""

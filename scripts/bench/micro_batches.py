@@ -35,15 +35,11 @@ import platformdirs
 
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "engine"))
-
-from pipeline_kit import OriginUnderTest, PipelineUnderTest, session
-from timed_pipeline import LARGE_MODEL, SMALL_MODEL, longest_wait, tokens_per_second
-
 from meshinfer.wire.messages import ChannelOffer, ChannelRole
 from meshinfer.wire.records import OpenSession, Prefilled, RunnerRecord, Token
 from meshinfer.wire.runner_control import StepsInFlight
+from tests.pipeline.pipeline_kit import OriginUnderTest, PipelineUnderTest, session
+from tests.pipeline.timed_pipeline import LARGE_MODEL, SMALL_MODEL, longest_wait, tokens_per_second
 
 MODEL, LAYERS, CHUNK_TOKENS = "smollm2-135m", 30, 512
 PROMPT_TOKENS, ANSWER_TOKENS, LONG_PROMPT_TOKENS = 32, 40, 2000

@@ -48,10 +48,6 @@ from typing import Any
 import platformdirs
 import trio
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
-
-from mesh import HTTP, MODEL, local_mesh
-
 from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
@@ -71,6 +67,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench.wires import Cable, enter, machines
+from tests.e2e.mesh import HTTP, MODEL, local_mesh
 
 MEASURED_SECONDS = 240.0
 """Time limit for measuring the machines, which have to be idle, and the links."""

@@ -33,13 +33,9 @@ import platformdirs
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "e2e"))
-
-from mesh import MODEL, PLACE_SECONDS, LocalMesh, get, local_mesh, wait_until
-
 from scripts.bench import tensor
 from scripts.bench.prediction import SETTLE_SECONDS, Client, wait_calm
+from tests.e2e.mesh import MODEL, PLACE_SECONDS, LocalMesh, get, local_mesh, wait_until
 
 PROMPT_TOKENS, ANSWER_TOKENS = 128, 40
 CONTEXT = 512

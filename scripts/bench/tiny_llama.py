@@ -13,11 +13,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "engine"))
-
 import mlx.core as mx
-from test_gguf import TinyGguf
 from tokenizers import pre_tokenizers
+
+from tests.engine.mlx.gguf.test_convert import TinyGguf
 
 
 def main() -> None:

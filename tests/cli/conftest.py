@@ -4,7 +4,8 @@ import socket
 from collections.abc import Iterator
 
 import pytest
-from scripted_agent import ScriptedAgent, scripted_agent
+
+from tests.cli.scripted_agent import ScriptedAgent, scripted_agent
 
 
 @pytest.fixture(autouse=True)

@@ -1,7 +1,6 @@
 """`cli.bench`: figures computed from known token times, comparisons and sweeps."""
 
 import pytest
-from bench_reports import answer, report
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.bench.comparing import compare
@@ -9,6 +8,7 @@ from meshinfer.cli.bench.figures import figures_of, percentile, summarise
 from meshinfer.cli.bench.measuring import seed_of
 from meshinfer.cli.bench.points import Point, parse_counts, sweep
 from meshinfer.cli.bench.predicting import figures_of as predicted_figures
+from tests.cli.bench_reports import answer, report
 
 
 def test_figures_of_one_request():

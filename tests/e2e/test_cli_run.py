@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from command import meshinfer
 
 from meshinfer.testing.agent_process import agent
 from meshinfer.transport.home_lock import agent_runs, pid_of
+from tests.e2e.command import meshinfer
 
 
 @pytest.fixture

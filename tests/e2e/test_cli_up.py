@@ -17,12 +17,12 @@ from urllib.parse import urlsplit
 import httpx
 import psutil
 import pytest
-from command import meshinfer
-from mesh import wait_until
 
 from meshinfer.testing.agent_process import START_SECONDS, STOP_SECONDS, RunningAgent, agent, ending
 from meshinfer.transport.home_lock import agent_runs, api_of
 from meshinfer.transport.mesh_key import remembered_code
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import wait_until
 
 MODEL = "smollm2-135m"
 

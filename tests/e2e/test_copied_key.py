@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from mesh import get, local_mesh, wait_until
+from tests.e2e.mesh import get, local_mesh, wait_until
 
 
 def test_agents_with_the_same_key_warn_about_each_other(tmp_path: Path, model_store: Path) -> None:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import openai
 import pytest
-from mesh import FRANCE, MODEL, LocalMesh, ask, get, instances, local_mesh, wait_until
+
+from tests.e2e.mesh import FRANCE, MODEL, LocalMesh, ask, get, instances, local_mesh, wait_until
 
 
 @pytest.fixture

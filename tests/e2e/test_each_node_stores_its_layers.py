@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from mesh import FRANCE, MODEL, SETTLE_SECONDS, ask, get, local_mesh, wait_until
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.topology.card import HeldPart
+from tests.e2e.mesh import FRANCE, MODEL, SETTLE_SECONDS, ask, get, local_mesh, wait_until
 
 NAMES = ("alpha", "beta", "gamma")
 

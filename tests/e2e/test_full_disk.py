@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mesh import FRANCE, ask
 
 from meshinfer.testing import agent_process
 from meshinfer_testing.real_agents.machines import SmallDisks
+from tests.e2e.mesh import FRANCE, ask
 
 pytestmark = [
     pytest.mark.root,

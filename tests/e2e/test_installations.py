@@ -12,9 +12,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from mesh import FRANCE
 
 from meshinfer.transport.home_lock import api_of
+from tests.e2e.mesh import FRANCE
 
 ROOT = Path(__file__).parents[2]
 

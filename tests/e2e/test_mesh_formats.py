@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mesh import MODEL, LocalMesh, ask, client, instances, local_mesh, memory_for_two
+
+from tests.e2e.mesh import MODEL, LocalMesh, ask, client, instances, local_mesh, memory_for_two
 
 NAMES = ("alpha", "beta", "gamma")
 SCHEMA = {

@@ -9,10 +9,21 @@ from pathlib import Path
 
 import psutil
 import pytest
-from command import meshinfer
-from mesh import FRANCE, IS_EXACT, LocalMesh, RunningAnswer, ask, get, instances, local_mesh, memory_for_two, wait_until
 
 from meshinfer_testing.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import (
+    FRANCE,
+    IS_EXACT,
+    LocalMesh,
+    RunningAnswer,
+    ask,
+    get,
+    instances,
+    local_mesh,
+    memory_for_two,
+    wait_until,
+)
 
 NAMES = ("alpha", "beta", "gamma")
 STORY = "Write a story about a laptop."

@@ -10,7 +10,20 @@ from typing import Any
 import httpx
 import openai
 import pytest
-from mesh import FRANCE, IS_EXACT, MODEL, LocalMesh, ask, client, get, instances, local_mesh, memory_for_two, wait_until
+
+from tests.e2e.mesh import (
+    FRANCE,
+    IS_EXACT,
+    MODEL,
+    LocalMesh,
+    ask,
+    client,
+    get,
+    instances,
+    local_mesh,
+    memory_for_two,
+    wait_until,
+)
 
 NAMES = ("alpha", "beta", "gamma")
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from mesh import FRANCE, MODEL, RunningAnswer, ask, get, instances, local_mesh, wait_until
 
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from tests.e2e.mesh import FRANCE, MODEL, RunningAnswer, ask, get, instances, local_mesh, wait_until
 
 TOKENS = 24
 

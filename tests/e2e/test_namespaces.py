@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from mesh import FRANCE, MODEL, memory_for_two, wait_until
 
 from meshinfer.testing.agent_process import LOG_CHARACTERS, START_SECONDS, RunningAgent, ending, launch
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from tests.e2e.mesh import FRANCE, MODEL, memory_for_two, wait_until
 
 pytestmark = [
     pytest.mark.root,

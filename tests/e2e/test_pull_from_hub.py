@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from command import meshinfer
 
 from meshinfer.base.ids import ModelId
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import agent
 from meshinfer_testing.hub_server import hub_server
+from tests.e2e.command import meshinfer
 
 REPOSITORY = ModelId("mlx-community/SmolLM2-135M-Instruct")
 

@@ -6,11 +6,11 @@ import shutil
 import subprocess
 
 import pytest
-import test_namespaces
-from mesh import wait_until
-from test_namespaces import Machine, address_of, inside
 
 from meshinfer.mesh.lan_access import REFUSED
+from tests.e2e import test_namespaces
+from tests.e2e.mesh import wait_until
+from tests.e2e.test_namespaces import Machine, address_of, inside
 
 machines = test_namespaces.machines
 pytestmark = [

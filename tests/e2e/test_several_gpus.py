@@ -12,7 +12,6 @@ from typing import Any
 
 import psutil
 import pytest
-from mesh import FRANCE, HTTP, MODEL, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, ask, client, get, instances, wait_until
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
@@ -20,6 +19,19 @@ from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import RunningAgent, ending, start
 from meshinfer.transport.home_lock import pid_of
 from meshinfer_testing.gpus import fake_gpus, gpu_line, gpu_uuid
+from tests.e2e.mesh import (
+    FRANCE,
+    HTTP,
+    MODEL,
+    PLACE_SECONDS,
+    SETTLE_SECONDS,
+    LocalMesh,
+    ask,
+    client,
+    get,
+    instances,
+    wait_until,
+)
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="MLX has CUDA only on Linux")
 

@@ -6,7 +6,8 @@ import os
 from pathlib import Path
 
 import pytest
-from mesh import FRANCE, ask, local_mesh, wait_until
+
+from tests.e2e.mesh import FRANCE, ask, local_mesh, wait_until
 
 
 @pytest.mark.slow

@@ -13,10 +13,10 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from mesh import FRANCE, LocalMesh, ask, local_mesh, memory_for_two, wait_until
 
 from meshinfer.testing.agent_process import agent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from tests.e2e.mesh import FRANCE, LocalMesh, ask, local_mesh, memory_for_two, wait_until
 
 NAMES = ("alpha", "beta")
 

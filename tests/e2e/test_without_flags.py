@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from mesh import FRANCE, HTTP, MODEL, LocalMesh, instances, local_mesh
+
+from tests.e2e.mesh import FRANCE, HTTP, MODEL, LocalMesh, instances, local_mesh
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -1,12 +1,3 @@
-from __future__ import annotations
+from tests.transport.conftest import nodes
 
-from pathlib import Path
-
-import pytest
-import trio
-from real_transports import Nodes
-
-
-@pytest.fixture
-async def nodes(nursery: trio.Nursery, tmp_path: Path) -> Nodes:
-    return Nodes(nursery, tmp_path, {}, {})
+__all__ = ["nodes"]

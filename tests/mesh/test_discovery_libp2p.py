@@ -6,12 +6,12 @@ import random
 from pathlib import Path
 
 import trio
-from real_transports import PATIENCE_SECONDS, Nodes, until
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.testing.cards import node_card
+from tests.transport.real_transports import PATIENCE_SECONDS, Nodes, until
 
 
 class Agents:

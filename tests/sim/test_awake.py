@@ -8,11 +8,11 @@ from functools import partial
 
 import trio
 from trio.testing import MockClock
-from whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate, three_of
 
 from meshinfer.system.power import LINGER_SECONDS, stay_awake
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.engine import FakeSpeed
+from tests.sim.whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate, three_of
 
 SETTLED_SECONDS = LINGER_SECONDS + 10
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 import trio
-from whole_agents import three_of
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import NodeId
@@ -15,6 +14,7 @@ from meshinfer.serving.seats.blocked_paths import BLOCKED_SECONDS
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import DIAL_SECONDS
 from meshinfer.testing.exact_answers import exact_answer
+from tests.sim.whole_agents import three_of
 
 PROMPT, TOKENS = (1, 2, 3), 60
 

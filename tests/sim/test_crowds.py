@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import trio
-from whole_agents import cluster_of_small_model, place, simulate
 
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import SessionId
@@ -15,6 +14,7 @@ from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.fake_channel import FakeChannel
 from meshinfer.wire.records import OpenSession, Sampling
+from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
 def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun() -> None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import trio
-from whole_agents import SMALL_MODEL, place, simulate
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
@@ -17,6 +16,7 @@ from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
+from tests.sim.whole_agents import SMALL_MODEL, place, simulate
 
 ONE_PLACE = Workload(1024, 1)
 SLOW = replace(SPEED, step_seconds=0.1)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
@@ -20,6 +19,7 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 A, B, C, LARGE = map(ModelId, ("a", "b", "c", "large"))
 MODELS = [

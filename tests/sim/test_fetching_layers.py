@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.planning.workload import Constraints
@@ -18,6 +17,7 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.engine import FakeSpeed
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 FETCH_SECONDS, LOAD_SECONDS = 5.0, 8.0
 

@@ -8,7 +8,6 @@ from itertools import pairwise
 
 import pytest
 import trio
-from whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
@@ -27,6 +26,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 from meshinfer.wire.records import OriginRecord, UseGrammar
+from tests.sim.whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate
 
 
 def test_answer_continues_on_a_remaining_instance_whose_pool_has_to_grow() -> None:

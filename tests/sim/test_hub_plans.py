@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import trio
-import whole_agents
 
 from meshinfer.base.errors import BadInput, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId
@@ -20,6 +19,7 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.topology.card import HeldPart
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import HubModel
+from tests.sim import whole_agents
 
 MODEL = ModelId("owner/model")
 CARD = model_card((8 * MIB,) * 8, embedding_bytes=MIB, model_id=MODEL, digest="d1")

@@ -6,9 +6,9 @@ from collections import Counter, deque
 from collections.abc import Iterator
 
 import trio
-from whole_agents import three_of
 
 from meshinfer.testing.cluster import Cluster, SimNode
+from tests.sim.whole_agents import three_of
 
 SETTLED_SECONDS = 120.0
 """Time until unused resources are freed: links after a minute, warm layers after twenty seconds."""

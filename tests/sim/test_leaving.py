@@ -14,7 +14,6 @@ from itertools import pairwise
 import pytest
 import trio
 import trio.testing
-from whole_agents import cluster_of_small_model, simulate, three_of
 
 from meshinfer.base.errors import NodeLeaving, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
@@ -27,6 +26,7 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import LEASE, PLACE, Lease, LeaseAnswer, Place, Placed
+from tests.sim.whole_agents import cluster_of_small_model, simulate, three_of
 
 Clock = trio.testing.MockClock
 SLOW = replace(SPEED, load_seconds=2.0)

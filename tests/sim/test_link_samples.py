@@ -6,7 +6,6 @@ import random
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.links.prober import ARRIVALS_APART_SECONDS
@@ -14,6 +13,7 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.topology.speed import LinkSpeed
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 QUICK, SLOW = 100e6, 4e6
 

@@ -12,7 +12,6 @@ import pytest
 import trio
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
-from simulated_mesh import SimulatedMesh, run_simulation
 from trio.testing import MockClock
 
 from meshinfer.base.ids import NodeId
@@ -34,6 +33,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import LinkSpeed
 from meshinfer.transport.probe_channel import LATENCY_BYTES, MAX_BURST_BYTES
+from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 
 FAST = LinkSpeed(0.1e-3, 110e6, 40e-6)
 SLOW = LinkSpeed(2e-3, 5e6, 40e-6)

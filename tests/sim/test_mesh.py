@@ -13,7 +13,6 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
@@ -23,6 +22,7 @@ from meshinfer.testing.cards import node_card
 from meshinfer.testing.network import SimNetwork
 from meshinfer.topology.card import SeatReport
 from meshinfer.wire.codec import encode
+from tests.sim.simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 NOTICE_SECONDS = 3.0
 """Time after which a lost node is in no topology any more, if it used to answer quickly."""

@@ -13,11 +13,11 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.announcement import PERIOD_SECONDS
 from meshinfer.testing.network import SimNetwork
+from tests.sim.simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 STOPPED_SECONDS = 2.6
 KILLED_SECONDS = 0.5

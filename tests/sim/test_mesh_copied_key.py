@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from simulated_mesh import SimulatedMesh, simulated_mesh
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.announcement import sign
@@ -16,6 +15,7 @@ from meshinfer.mesh.gossip import PULL_PERIOD_SECONDS
 from meshinfer.mesh.key_copies import GONE_SECONDS
 from meshinfer.mesh.own_card import MAX_OUTBIDS
 from meshinfer.wire.codec import encode
+from tests.sim.simulated_mesh import SimulatedMesh, simulated_mesh
 
 COPY_AT = "10.9.9.9:7000"
 

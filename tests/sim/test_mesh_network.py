@@ -1,4 +1,4 @@
-"""SimNetwork keeps the contract of Transport under each simulated fault. tests/mesh has the conformance tests."""
+"""SimNetwork keeps the contract of Transport under each simulated fault. tests/transport has the conformance tests."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from simulated_mesh import simulated_mesh
+from tests.sim.simulated_mesh import simulated_mesh
 
 
 async def test_nodes_that_restart_in_turn_find_each_other(autojump_clock, tmp_path: Path) -> None:

@@ -6,9 +6,9 @@ import logging
 from pathlib import Path
 
 import pytest
-from simulated_mesh import simulated_mesh
 
 from meshinfer.mesh.build_version import build_version
+from tests.sim.simulated_mesh import simulated_mesh
 
 
 async def test_both_sides_tell_that_their_builds_differ(

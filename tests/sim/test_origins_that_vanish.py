@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 import trio
-from whole_agents import three_of
 
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.cluster import Cluster, SimNode
@@ -12,6 +11,7 @@ from meshinfer.testing.engine import FakeRunner
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.runner_control import AgentMessage, OriginGone
 from meshinfer_testing.chaos import FREED_SECONDS
+from tests.sim.whole_agents import three_of
 
 WORKLOAD = Workload(context_tokens=4096, concurrency=4)
 PROMPT, SEED, TOKENS = (1, 2, 3), 5, 1000

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
@@ -22,6 +21,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.speed_probe import MemoryTrial, SpeedReport
+from tests.sim.whole_agents import simulate
 
 MODEL = model_card((8 * MIB,) * 4, kv_elements_per_token=1024)
 """32 MiB of weights, and 8 KiB of KV cache per token."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import pairwise
 
 import trio
-from whole_agents import three_of
 
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.exact_answers import exact_answer
+from tests.sim.whole_agents import three_of
 
 WORKLOAD = Workload(context_tokens=1024, concurrency=1)
 TOKENS = 600

@@ -11,7 +11,6 @@ from typing import Literal
 import pytest
 import trio
 import trio.testing
-import whole_agents
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, PlacementId, instance_id_for
@@ -30,6 +29,7 @@ from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import COMMIT, LEASE, Deletion, Lease, LeaseAnswer, Place, SeatRef
 from meshinfer.wire.requests import Waiting
+from tests.sim import whole_agents
 
 
 def simulate(scenario: Callable[[Cluster], Awaitable[None]], count: int) -> None:

@@ -6,7 +6,6 @@ import random
 from dataclasses import replace
 
 import pytest
-from whole_agents import simulate
 
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
@@ -16,6 +15,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 SMALL = model_card((MIB,) * 2, model_id=ModelId("phantom/small"), digest="5a11")
 

@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom
 from meshinfer.base.units import MIB
@@ -21,6 +20,7 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 MODEL = model_card((8 * MIB,) * 4, kv_elements_per_token=512)
 """32 MiB of weights and 4 KiB of KV cache per token: one node holds it with 2,048 tokens, and not with 4,096."""

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 import pytest
 import trio
 import trio.testing
-from whole_agents import three_of
 
 from meshinfer.base.ids import NodeId
 from meshinfer.serving.instances import AHEAD, Instance
@@ -23,6 +22,7 @@ from meshinfer.testing.engine import FakeRunner
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Lease, SeatRef
 from meshinfer.wire.runner_control import AgentMessage
+from tests.sim.whole_agents import three_of
 
 Clock = trio.testing.MockClock
 INDEX = 1

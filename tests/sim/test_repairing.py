@@ -9,7 +9,6 @@ from itertools import combinations, pairwise
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
@@ -26,6 +25,7 @@ from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES
 from meshinfer.wire.messages import Deletion, Done, Lease, LeaseAnswer, Place, SeatRef
+from tests.sim.whole_agents import simulate
 
 MOST_EPOCHS = 6
 """How often one answer that gets no token has its instance placed: it waits through back-offs of 2, 4 and perhaps 8

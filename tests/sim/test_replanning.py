@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
@@ -21,6 +20,7 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.network import SimNetwork
 from meshinfer.testing.phantoms import dense_model, forty_sites
 from meshinfer.wire.messages import ModelInfo, Place
+from tests.sim.whole_agents import simulate
 
 
 def test_running_placement_is_preferred_among_equals() -> None:

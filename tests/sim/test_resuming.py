@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 
 import trio
-from whole_agents import cluster_of_small_model, simulate
 
 from meshinfer.mesh import membership_driver
 from meshinfer.mesh.membership_driver import ALONE_SECONDS, RESUMING_SECONDS
@@ -14,6 +13,7 @@ from meshinfer.planning.workload import Constraints
 from meshinfer.serving.placement.election import elect
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import cluster_of_small_model, simulate
 
 SLEEPS_SECONDS = 4.0
 """The other nodes need three seconds to repair the instance."""

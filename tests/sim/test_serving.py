@@ -10,7 +10,6 @@ from itertools import pairwise
 
 import pytest
 import trio
-import whole_agents
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +25,7 @@ from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.placement import Seat
 from meshinfer.wire.messages import Lease, OpenChannel, Place, Placed, SeatRef
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
+from tests.sim import whole_agents
 
 seeds = st.integers(0, 2**32 - 1)
 few = settings(

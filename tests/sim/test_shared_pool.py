@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from whole_agents import cluster_of_small_model, place, simulate
-
 from meshinfer.base.ids import SessionId
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.cluster import Cluster
@@ -11,6 +9,7 @@ from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.fake_channel import FakeChannel
 from meshinfer.wire.records import OpenSession, Prefilled, Sampling, Token
+from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
 def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded() -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from whole_agents import SMALL_MODEL
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
@@ -29,6 +28,7 @@ from meshinfer.testing.witness import SPEED
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport
+from tests.sim.whole_agents import SMALL_MODEL
 
 WORKLOAD = Workload(4096, 1)
 WHOLE = replace(SMALL_MODEL, weight_kind="q4g64", head_kind="q4g64")

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from whole_agents import cluster_of_small_model, place, simulate
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.workload import Workload
 from meshinfer.serving import tokenizer_preload as loading_ahead
 from meshinfer.testing.cluster import Cluster
+from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
 @pytest.mark.parametrize(("small_mesh", "free_bytes", "loaders"), [(2, 2**40, 2), (1, 2**40, 1), (2, 2**20, 0)])

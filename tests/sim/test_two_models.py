@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 import trio
-from whole_agents import simulate
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
@@ -18,6 +17,7 @@ from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
 from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import simulate
 
 SMALL = replace(model_card(layer_bytes=(2 * MIB,) * 6), model_id=ModelId("phantom/small"), digest="5a" * 24)
 

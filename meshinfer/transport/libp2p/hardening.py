@@ -3,7 +3,7 @@
 The workarounds replace attributes of instances, so other users of the library are not affected. They depend
 on private names, which another version may rename. `check_names` therefore verifies all of them at start, and
 the agent does not start if one is missing, because it would run without that protection.
-tests/mesh/test_attacks.py tests the workarounds.
+tests/transport/test_attacks.py tests the workarounds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The architectures of GGUF files: what mlx-lm calls their tensors, and the settings that only some of them have.
 
-`tests/engine/test_gguf_architectures.py` compares the answers of each one with llama.cpp's.
+`tests/engine/mlx/gguf/test_architectures.py` compares the answers of each one with llama.cpp's.
 """
 
 from __future__ import annotations

@@ -1,0 +1,92 @@
+"""Function calls and reasoning over HTTP, with the real client of OpenAI and scripted answers."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+
+from meshinfer_testing.backend import FakeBackend, Script
+from tests.api.api_server import ASK, MODEL, Server, running
+
+TOOLS: list[Any] = [
+    {"type": "function", "function": {"name": "add", "parameters": {"type": "object", "properties": {}}}},
+]
+CALL = '<tool_call>\n{"name": "add", "arguments": {"a": 1, "b": "é"}}\n</tool_call>'
+ANSWER = f"<think>\nI add.\n</think>\n\nLet me see.\n{CALL}\n{CALL}"
+
+
+def _server(directory: Path, answer: str) -> Any:
+    return running(directory, backend=FakeBackend(directory, script=Script(answer=answer)))
+
+
+async def _message(server: Server, *, stream: bool, **options: Any) -> Any:
+    """The first choice, from a whole response or put together by the client's own accumulation."""
+
+    def ask(client: openai.OpenAI) -> Any:
+        if not stream:
+            return client.chat.completions.create(**{**ASK, **options}).choices[0]
+        with client.chat.completions.stream(**{**ASK, **options}) as events:
+            return events.get_final_completion().choices[0]
+
+    return await server.openai(ask)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_calls_are_parsed(tmp_path: Path, stream: bool):
+    async with _server(tmp_path, ANSWER) as server:
+        choice = await _message(server, stream=stream, tools=TOOLS, n=2)
+    message = choice.message
+    assert (choice.finish_reason, message.content) == ("tool_calls", "Let me see.")
+    assert [(call.type, call.function.name) for call in message.tool_calls] == [("function", "add")] * 2
+    assert [json.loads(call.function.arguments) for call in message.tool_calls] == [{"a": 1, "b": "é"}] * 2
+    assert len({call.id for call in message.tool_calls}) == 2
+
+
+async def test_each_call_of_a_stream_is_one_numbered_delta(tmp_path: Path):
+    async with _server(tmp_path, CALL * 2) as server:
+        chunks = await server.openai(
+            lambda client: list(client.chat.completions.create(**ASK, tools=TOOLS, stream=True))
+        )
+    calls = [call for chunk in chunks for call in chunk.choices[0].delta.tool_calls or ()]
+    assert [(call.index, call.function.name) for call in calls if call.function] == [(0, "add"), (1, "add")]
+    assert [chunk.choices[0].finish_reason for chunk in chunks][-1] == "tool_calls"
+
+
+async def test_an_answer_with_only_a_call_has_no_content(tmp_path: Path):
+    async with _server(tmp_path, CALL) as server:
+        choice = await _message(server, stream=False, tools=TOOLS)
+    assert choice.message.content is None
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_old_clients_get_a_function_call(tmp_path: Path, stream: bool):
+    async with _server(tmp_path, CALL * 2) as server:
+        fields: dict[str, Any] = {**ASK, "functions": [{"name": "add"}], "stream": stream}
+        response = await server.http("POST", "/v1/chat/completions", json=fields)
+    assert response.text.count('"function_call":{"name":"add"') == 1
+    assert '"finish_reason":"function_call"' in response.text
+    assert "tool_calls" not in response.text
+
+
+async def test_reasoning_is_kept_apart_and_counted(tmp_path: Path):
+    # The tokenizer has a token for each character, and `<think>` is known by its last one.
+    async with _server(tmp_path, "<think>hm</think>\nParis") as server:
+        whole = await server.openai(lambda client: client.chat.completions.create(**ASK))
+    message: Any = whole.choices[0].message
+    assert (message.content, message.reasoning_content) == ("Paris", "hm")
+    usage = whole.to_dict()["usage"]
+    assert usage == {**usage, "completion_tokens_details": {"reasoning_tokens": len(">hm</think>")}}
+
+
+async def test_a_result_goes_back_to_the_model(tmp_path: Path):
+    async with _server(tmp_path, CALL) as server:
+        call = (await _message(server, stream=False, tools=TOOLS)).message
+        server.backend.script = Script(answer="3")
+        result = {"role": "tool", "tool_call_id": call.tool_calls[0].id, "content": "3"}
+        messages = [*ASK["messages"], call.model_dump(exclude_none=True), result]
+        answer = await _message(server, stream=False, tools=TOOLS, messages=messages, model=MODEL)
+    assert answer.message.content == "3"

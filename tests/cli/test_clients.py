@@ -1,0 +1,122 @@
+"""`meshinfer launch` and `meshinfer connect`: the right node, model and key reach the program."""
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from meshinfer.api.clients import CLIENTS
+from meshinfer.cli.app import app
+from meshinfer.cli.launch import CODING_AGENTS, Served
+from tests.cli.scripted_agent import ScriptedAgent
+
+CODING_AGENT = f"""#!{sys.executable}
+import json, os, sys
+print(json.dumps({{"arguments": sys.argv[1:], "environment": dict(os.environ)}}))
+"""
+KEY = """it's "$HOME" \\"""
+
+
+def loaded(model: str) -> dict[str, object]:
+    return {
+        "instance_id": "abc", "state": "ready", "model_id": model, "seats": [],
+        "placement": {"context_tokens": 20000},
+    }  # fmt: skip
+
+
+def says_loaded(agent: ScriptedAgent, *instances: dict[str, object]) -> None:
+    agent.says("/instance", {"instances": list(instances)})
+    agent.says("/instance/abc", instances[0])
+
+
+def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, agent: ScriptedAgent):
+    says_loaded(agent, loaded("their/model"))
+    (tmp_path / "claude").write_text(CODING_AGENT)
+    (tmp_path / "claude").chmod(0o755)
+    command = [sys.executable, "-m", "meshinfer.cli", "launch", "claude", "--api", agent.url, "--resume", "-p", "a b"]
+    environment = {**os.environ, "PATH": str(tmp_path), "ANTHROPIC_API_KEY": "theirs"}
+
+    started = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+
+    seen = json.loads(started.stdout)
+    assert seen["arguments"][-3:] == ["--resume", "-p", "a b"]
+    assert seen["environment"]["ANTHROPIC_BASE_URL"] == agent.url
+    assert seen["environment"]["ANTHROPIC_MODEL"] == "their/model"
+    assert seen["environment"]["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] == "20000"
+    assert seen["environment"]["ANTHROPIC_API_KEY"] == ""
+
+
+def test_launch_asks_which_of_several_models(tmp_path: Path, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "codex").write_text(CODING_AGENT)
+    (tmp_path / "codex").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    agent.says("/instance", {"instances": []})
+    agent.says("/v1/models", {"data": [{"id": "their/model"}, {"id": "my/model"}]})
+
+    result = CliRunner().invoke(app, ["launch", "codex", "--api", agent.url])
+
+    assert result.exit_code == 1
+    assert "--model with one of my/model, their/model" in result.stderr
+
+
+def test_launch_says_how_to_install_a_coding_agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    result = CliRunner().invoke(app, ["launch", "opencode"])
+
+    assert result.exit_code == 1
+    assert "npm install -g opencode-ai" in result.stderr
+
+
+def test_codex_and_opencode_get_valid_configurations():
+    served = Served("http://127.0.0.1:1234", KEY, "their/model", 20000)
+
+    codex = CODING_AGENTS["codex"].start(served)
+    opencode = CODING_AGENTS["opencode"].start(served)
+
+    settings = tomllib.loads("\n".join(codex.arguments[1::2]))
+    provider = settings["model_providers"][settings["model_provider"]]
+    assert (settings["model"], provider["base_url"]) == ("their/model", "http://127.0.0.1:1234/v1")
+    assert codex.environment[provider["env_key"]] == KEY
+    content = json.loads(opencode.environment["OPENCODE_CONFIG_CONTENT"])
+    assert content["provider"]["meshinfer"]["options"] == {"baseURL": "http://127.0.0.1:1234/v1", "apiKey": KEY}
+
+
+@pytest.mark.parametrize("name", CLIENTS)
+def test_connect_fills_in_the_values_of_the_node(name: str, agent: ScriptedAgent):
+    says_loaded(agent, loaded("their/model"))
+
+    result = CliRunner().invoke(app, ["connect", name, "--api", agent.url, "--api-key", KEY])
+
+    assert result.exit_code == 0, result.stderr
+    assert agent.url in result.stdout
+    assert "their/model" in result.stdout
+    language = CLIENTS[name].language
+    if language == "python":
+        compile(result.stdout, name, "exec")
+        assert json.dumps(KEY)[1:-1] in result.stdout
+    elif language == "json":
+        json.loads(result.stdout)
+    elif language == "toml":
+        tomllib.loads(result.stdout)
+    elif language == "sh":
+        subprocess.run(["sh", "-n"], input=result.stdout, text=True, check=True)
+
+
+def test_connect_lists_the_clients_without_an_agent():
+    result = CliRunner().invoke(app, ["connect"])
+
+    assert result.exit_code == 0
+    assert [line.split()[0] for line in result.stdout.splitlines()] == list(CLIENTS)
+
+
+def test_connect_names_the_clients_that_it_knows():
+    result = CliRunner().invoke(app, ["connect", "emacs"])
+
+    assert result.exit_code == 1
+    assert "open-webui" in result.stderr

@@ -1,0 +1,58 @@
+"""`meshinfer doctor` as a whole: its output, and its exit code."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+from typer.testing import CliRunner
+
+from meshinfer.cli import app
+from meshinfer.cli.doctor import machine
+from meshinfer.cli.doctor.finding import Finding
+from meshinfer_testing.hub_server import hub_server
+from tests.cli.scripted_agent import ScriptedAgent
+
+NODE = {
+    "name": "anna",
+    "version": "0",
+    "leaving": False,
+    "memory_bytes": 2**30,
+    "accelerator": "cpu",
+    "addresses": [],
+    "warning": "",
+}
+
+
+@pytest.fixture(autouse=True)
+def _only_this_machine(monkeypatch: pytest.MonkeyPatch):
+    """A hub on loopback, and no engine, whose start takes seconds."""
+    monkeypatch.setattr(machine, "devices", lambda _home: [Finding("engine", "computes")])
+    with hub_server({}) as hub:
+        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
+        yield
+
+
+def test_a_broken_model_is_told_with_its_remedy_and_exit_code_1(agent: ScriptedAgent, tmp_path: Path):
+    sections = {name: {} for name in ("links", "members", "warnings")}
+    broken = {"model_id": "tiny", "state": "broken", "error": "ben is gone"}
+    changed = {**sections, "nodes": {"a": NODE}, "models": {"tiny": {}}, "instances": {"i": broken}}
+    agent.streams("/events", {"node_id": "a", "time": 0.0, "changed": changed}, end="")
+
+    done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", agent.url])
+
+    assert done.exit_code == 1
+    assert "tiny is interrupted: ben is gone" in done.stdout
+    assert "`meshinfer plan tiny" in done.stdout
+
+
+def test_without_an_agent_this_machine_is_checked(unused_url: str, tmp_path: Path):
+    done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", unused_url, "--json"])
+
+    found = {one["about"]: one for one in json.loads(done.stdout)}
+    assert done.exit_code == 0
+    assert {"versions", "disk", "memory", "hub", "clock", "agent"} <= found.keys()
+    assert "meshinfer up" in found["agent"]["do"]
+    assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,95 @@
+"""The CPU kernels compile and compute for every level of processors, not only for the one that runs the tests.
+
+Other processors are emulated: older ones and Arm by qemu (on Debian: `apt-get install qemu-user g++-aarch64-linux-gnu`), those
+with AVX-512 and VNNI by Bochs, which the test downloads.
+"""
+
+from __future__ import annotations
+
+import platform
+import re
+import shutil
+import struct
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from meshinfer.engine.mlx.cpu.build import FLAGS, HERE, X86_LEVELS, compiler_options
+from meshinfer.models.formats.gguf import BLOCK_SIZES
+from tests.engine.mlx.cpu.emulated_pc import NoEmulator, run_on_emulated_pc, unpack_packages
+from tests.engine.mlx.gguf.test_blocks import random_blocks
+
+KINDS = re.findall(r'"(\w+)"', re.search(r"names\[\] = (.*);", (HERE / "blocks.h").read_text())[1])  # type: ignore[index]
+"""Types of blocks, in the order of their numbers."""
+COMPILER = shutil.which("g++")
+ARM_COMPILER = "aarch64-linux-gnu-g++"
+EMULATED = {
+    "x86-64-v2": ("g++", "qemu-x86_64", "Nehalem"),
+    "armv8-a": (ARM_COMPILER, "qemu-aarch64", "cortex-a53"),
+    "armv8.2-a-dotprod": (ARM_COMPILER, "qemu-aarch64", "cortex-a76"),
+    "armv8.2-a-i8mm": (ARM_COMPILER, "qemu-aarch64", "max"),
+}
+"""Compiler, emulator, and the oldest processor of the level. A missing instruction ends the program there."""
+NEWEST = ("x86-64-v4-vnni", "x86-64-v4", "x86-64-v3-vnni")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
+@pytest.mark.parametrize("level", X86_LEVELS)
+def test_the_arithmetic_compiles_for_each_level(level: str) -> None:
+    headers = ("linear.h", "attention.h", "elementwise.h")
+    source = "".join(f'#include "{HERE / header}"\n' for header in headers)
+    command = [str(COMPILER), "-std=c++20", *compiler_options(level), "-fsyntax-only", "-x", "c++", "-"]
+    done = subprocess.run(command, input=source, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[:2000]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the compilers are those of an x86-64 machine")
+@pytest.mark.parametrize("level", EMULATED)
+def test_the_arithmetic_is_right_on_the_oldest_processor_of_each_level(level: str, tmp_path: Path) -> None:
+    compiler, emulator, processor = EMULATED[level]
+    if missing := [tool for tool in (compiler, emulator) if shutil.which(tool) is None]:
+        pytest.skip(f"needs {' and '.join(missing)}")
+    command = [emulator, "-cpu", processor, compile_arithmetic(compiler, level, tmp_path), write_blocks(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout[:2000]) == (0, "")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
+def test_the_arithmetic_is_right_with_avx512_and_vnni(tmp_path: Path) -> None:
+    packages = tmp_path / "packages"
+    try:
+        unpack_packages(packages)
+    except NoEmulator as missing:
+        pytest.skip(str(missing))
+    programs = {level: compile_arithmetic(str(COMPILER), level, tmp_path) for level in NEWEST}
+    printed = run_on_emulated_pc(packages, tmp_path, programs, write_blocks(tmp_path))
+    assert printed == [f"{level} ended with 0" for level in sorted(NEWEST)]
+
+
+def compile_arithmetic(compiler: str, level: str, directory: Path) -> Path:
+    """A static program that tests the arithmetic of the kernels for this level."""
+    assembly, program = directory / f"{level}.s", directory / level
+    source = Path(__file__).with_name("arithmetic.cpp")
+    command = [compiler, *FLAGS, "-w", "-S", *compiler_options(level), f"-I{HERE}", str(source), "-o", str(assembly)]
+    subprocess.run(command, check=True)
+    # Bochs knows VNNI with 256 bits only as a part of AVX-512, which encodes the same instruction differently.
+    assembly.write_text(assembly.read_text().replace("{vex}", "{evex}"))
+    subprocess.run([compiler, "-static", "-pthread", str(assembly), "-o", str(program)], check=True)
+    return program
+
+
+def write_blocks(directory: Path) -> Path:
+    """Random blocks of each type, and the weights that they stand for, as `arithmetic.cpp` reads them."""
+    path = directory / "blocks"
+    with path.open("wb") as file:
+        for number, kind in enumerate(KINDS, start=1):
+            columns = 608 if BLOCK_SIZES[kind][0] == 32 else 512  # 19 small blocks: two eights, a pair and a single one
+            stored, meant = random_blocks(kind, 7, columns=columns)
+            file.write(struct.pack("<4i", number, *meant.shape, stored.shape[1]) + bytes(memoryview(stored)))
+            file.write(meant.astype("<f4").tobytes())
+    return path

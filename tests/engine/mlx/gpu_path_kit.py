@@ -1,0 +1,266 @@
+"""Real seat loops in one process, each on the CPU path or the GPU path, and a record of their waits for the device."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import patch
+
+import mlx.core as mx
+import numpy as np
+import pytest
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.mlx import buffers
+from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.engine.mlx.stepping import Stepper
+from meshinfer.engine.mlx.structure import Structure, arrays_in
+from meshinfer.pipeline import scheduler as first_stage
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened
+from meshinfer.pipeline.seat_loop import SeatLoop
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.frames import Frame, FrameKind
+from meshinfer.wire.records import ORIGIN_RECORDS, RUNNER_RECORDS, OpenSession, OriginRecord, RunnerRecord
+from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
+from tests.engine.mlx.tiny_models import VOCABULARY
+from tests.pipeline.resume_kit import CHUNK, INSTANCE, Origin, sharp_model
+
+on_a_cpu = pytest.mark.skipif(mx.default_device().type != mx.DeviceType.cpu, reason="only a CPU has both paths")
+
+
+def path(*, gpu: bool) -> Any:
+    """A context in which this path is selected. A GPU always takes its own."""
+    return patch.dict(os.environ, MESHINFER_GPU_PATH="on" if gpu else "off")
+
+
+@contextmanager
+def compilation(*, on: bool) -> Generator[None]:
+    """A context with or without `mx.compile`."""
+    (mx.enable_compile if on else mx.disable_compile)()
+    try:
+        yield
+    finally:
+        (mx.enable_compile if uses_gpu_path() else mx.disable_compile)()
+
+
+class _Channel:
+    def __init__(self, role: str, seat: int, deliver: Callable[[Frame], Any] | None = None) -> None:
+        self.role, self.seat, self.peer, self.is_open = role, seat, role, True
+        self.dialled = deliver is not None and role != "origin"
+        self._deliver = deliver
+
+    def start(self, *_given: Any) -> None: ...
+
+    def end(self, _reason: str) -> None: ...
+
+    def finish(self, _reason: str) -> None: ...
+
+    def send(self, frame: Frame) -> bool:
+        assert self._deliver is not None
+        self._deliver(frame)
+        return True
+
+
+class Instance:
+    """A tiny model with one stage for each of `gpu`, which tells its path. Sending a step runs the next stage."""
+
+    def __init__(
+        self,
+        name: str,
+        gpu: Sequence[bool],
+        *,
+        dtype: mx.Dtype = mx.float32,
+        activations: ActivationEncoding = "exact",
+        context: int = 256,
+        concurrency: int = 4,
+        micro_batches: int = 1,
+        grammars: Any = None,
+    ) -> None:
+        self._name, self._dtype, self._grammars = name, dtype, grammars
+        self.gpu = list(gpu)
+        self.seat = 0
+        """The one that is running."""
+        structure = Structure.probe(sharp_model(name))
+        edges = [0, *structure.cut_points[: len(gpu) - 1], structure.layer_count]
+        seats = tuple(Seat(NodeId(f"node{i}"), a, b) for i, (a, b) in enumerate(itertools.pairwise(edges)))
+        placement = Placement(
+            ModelId("tiny"),
+            "digest",
+            edges[-1],
+            "pipeline",
+            DIRECT,
+            context,
+            concurrency,
+            seats,
+            activations=activations,
+        )
+        in_flight = StepsInFlight(micro_batches, len(gpu))
+        self._load = LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", CHUNK, 0, in_flight=in_flight)
+        self.steppers = [self._stepper(seat) for seat in range(len(gpu))]
+        self.origin = Origin([])
+        self.records: list[RunnerRecord] = []
+        self._clock = itertools.count(1000, 0.001)
+        self._link()
+
+    def use_draft(self, model: Any) -> None:
+        with path(gpu=self.gpu[0]):
+            seat = LoadedSeat(Stage(model, 0, len(model.layers)), "draft", VOCABULARY, 0)
+            self.steppers[0].draft = DraftModel(seat, 256, VOCABULARY)
+        self._link()
+
+    def open(self, *records: OpenSession) -> None:
+        for record in records:
+            self.origin.records[record.session_id], self.origin.emitted[record.session_id] = record, []
+            self.send(replace(record, epoch=self._load.epoch))
+
+    def send(self, record: OriginRecord) -> None:
+        frame = Frame(FrameKind.RECORD, 0, 0, ORIGIN_RECORDS.encode(record))
+        self._mailboxes[0].put(Arrived(self._origins[0], frame))
+
+    def tokens(self, record: OpenSession) -> list[int]:
+        return self.origin.emitted[record.session_id]
+
+    def work(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Run until the condition holds, or nothing is left to do."""
+        clock = SimpleNamespace(monotonic=lambda: next(self._clock))  # the same order of steps in every run
+        with patch.object(first_stage, "time", clock), self._at(0):
+            while not until():
+                self._loops[0]._work()
+                if not cast("Any", self._loops[0]._first_stage).has_work:
+                    return
+
+    def run(self, *records: OpenSession) -> list[list[int]]:
+        self.open(*records)
+        self.work()
+        return [self.tokens(record) for record in records]
+
+    def next_epoch(self, lost: int | None = None, *, gpu: bool = True) -> None:
+        """Reopen all unfinished sessions, after replacing the seat `lost` by one on that path."""
+        self._load = replace(self._load, epoch=self._load.epoch + 1)
+        for seat, loop in enumerate(self._loops):
+            self._mailboxes[seat].put(Rebind(self._load.epoch, self._load.placement, seat))
+            with self._at(seat):
+                loop.run()
+        if lost is not None:
+            self.gpu[lost] = gpu
+            self.steppers[lost] = self._stepper(lost)
+        self._link()
+        for record in self.origin.unfinished(self._load.epoch):
+            self.send(record)
+
+    @contextmanager
+    def _at(self, seat: int) -> Generator[None]:
+        before, self.seat = self.seat, seat
+        with path(gpu=self.gpu[seat]):
+            yield
+        self.seat = before
+
+    def _stepper(self, seat: int) -> Stepper:
+        model, own = sharp_model(self._name), self._load.placement.seats[seat]
+        model.set_dtype(self._dtype)
+        mx.eval(model.parameters())
+        with self._at(seat):
+            loaded = LoadedSeat(Stage(model, own.start, own.end), self._name, VOCABULARY, 0)
+            return Stepper(loaded, max_rows=1, max_tokens=1, context_tokens=1)
+
+    def _hear(self, frame: Frame) -> None:
+        self.records.append(record := RUNNER_RECORDS.decode(frame.control, 1 << 20))
+        self.origin.hear("origin", record)
+
+    def _link(self) -> None:
+        last = len(self.gpu) - 1
+        self._mailboxes = [Mailbox() for _ in self.gpu]
+        self._origins: list[Any] = [_Channel("origin", -1, self._hear) for _ in self.gpu]
+        self._loops: list[SeatLoop] = []
+        channels = [[origin] for origin in self._origins]
+        for source in range(last + 1 if last else 0):
+            target, role = (source + 1, "activations") if source < last else (0, "samples")
+            incoming = cast("Channel", _Channel(role, source))
+            channels[target].append(incoming)
+            channels[source].append(_Channel(role, target, self._delivery(target, incoming)))
+        for seat, stepper in enumerate(self.steppers):
+            with self._at(seat):
+                load, mailbox = replace(self._load, seat_index=seat), self._mailboxes[seat]
+                self._loops.append(SeatLoop(load, stepper, mailbox, RunnerCounters(), lambda _: None, self._grammars))
+        for seat in reversed(range(last + 1)):
+            with self._at(seat):
+                for channel in channels[seat]:
+                    self._loops[seat]._handle(Opened(channel))
+                if not last:
+                    self._loops[seat]._linked()
+
+    def _delivery(self, seat: int, channel: Channel) -> Callable[[Frame], None]:
+        def deliver(frame: Frame) -> None:
+            if seat == 0:
+                self._mailboxes[0].put(Arrived(channel, frame))
+            else:
+                with self._at(seat):
+                    self._loops[seat]._handle(Arrived(channel, frame))
+
+        return deliver
+
+
+class DeviceLog:
+    """Records what the seats of an instance ask of a device that computes submissions in order, and as late as possible.
+
+    A seat *waits* when it evaluates or reads an array that is lazy, or belongs to a submission that has not been waited for.
+    """
+
+    def __init__(self, instance: Instance, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.waits = [0] * len(instance.gpu)
+        self.idle_waits = 0
+        """Waits after which the device had nothing to do."""
+        self.passes = 0
+        """Forward passes, of any stage."""
+        self._instance = instance
+        self._queued: list[list[mx.array]] = []
+        submit, forward = mx.async_eval, Stage.__call__
+
+        def async_eval(*trees: Any) -> None:
+            self._queue([array for array in arrays_in(trees) if _is_lazy(array)])
+            submit(*trees)
+
+        def call(*arguments: Any, **options: Any) -> Any:
+            self.passes += 1
+            return forward(*arguments, **options)
+
+        monkeypatch.setattr(mx, "async_eval", async_eval)
+        monkeypatch.setattr(Stage, "__call__", call)
+        monkeypatch.setattr(buffers, "memoryview", self._reading(memoryview), raising=False)
+        for owner, name in ((mx, "eval"), (mx.array, "tolist"), (mx.array, "item"), (np, "asarray")):
+            monkeypatch.setattr(owner, name, self._reading(getattr(owner, name)))
+
+    def _queue(self, arrays: list[mx.array]) -> None:
+        if arrays:
+            self._queued.append(arrays)
+
+    def _reading(self, read: Callable[..., Any]) -> Callable[..., Any]:
+        def reading(*arguments: Any) -> Any:
+            arrays = list(arrays_in(arguments))
+            self._queue([array for array in arrays if _is_lazy(array)])
+            ids = {id(array) for array in arrays}
+            if needed := [at for at, queued in enumerate(self._queued) if ids & {id(array) for array in queued}]:
+                del self._queued[: needed[-1] + 1]
+                self.waits[self._instance.seat] += 1
+                self.idle_waits += not self._queued
+            return read(*arguments)
+
+        return reading
+
+
+def _is_lazy(array: mx.array) -> bool:
+    text = io.StringIO()
+    mx.export_to_dot(text, array)
+    return "->" in text.getvalue()

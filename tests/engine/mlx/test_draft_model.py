@@ -1,0 +1,131 @@
+"""A draft model changes no answer, saves steps where it guesses well, and costs little where it does not."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+from mlx import nn
+
+from meshinfer.engine.mlx.draft_model import DraftModel
+from meshinfer.engine.mlx.loader import LoadedSeat
+from meshinfer.engine.mlx.stage import Stage
+from meshinfer.pipeline import speculative as drafting
+from meshinfer.pipeline.draft_length import LEAST_MEASURED, MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.wire.records import Sampling
+from tests.engine.mlx.tiny_models import VOCABULARY, make_model
+from tests.pipeline.pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_llama
+from tests.pipeline.resume_kit import CONTEXT, FragilePipeline, Loss, sharp_model, wanted
+
+GREEDY = Sampling(seed=0, temperature=0)
+SEEDED = Sampling(seed=7, temperature=0.8, top_p=0.95)
+PENALISED = Sampling(seed=7, temperature=0.9, repetition_penalty=1.1, frequency_penalty=0.2)
+PROMPT = [3, 1, 4, 1, 5, 9]
+
+
+def drafted_by(model: nn.Module, name: str = "llama", losses: tuple[Loss, ...] = ()) -> FragilePipeline:
+    """A pipeline with `model` as its draft model."""
+    pipeline = FragilePipeline(name, losses)
+    seat = LoadedSeat(Stage(model, 0, len(model.layers)), name, VOCABULARY, 0)
+    pipeline.stages[0].draft = DraftModel(seat, CONTEXT, VOCABULARY)
+    return pipeline
+
+
+def guesses(pipeline: FragilePipeline) -> int:
+    return sum(control.rows[0][2] - 1 for control in pipeline.log if control.has_draft_tokens)
+
+
+@pytest.fixture(autouse=True)
+def only_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Text that repeats itself is not looked up."""
+    monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
+
+
+@pytest.mark.parametrize("sampling", [GREEDY, SEEDED, PENALISED], ids=["greedy", "seeded", "penalised"])
+@pytest.mark.parametrize("name", ["llama", "gpt2"])
+def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    record = wanted(1, PROMPT, 60, sampling)
+    answers = (without := FragilePipeline(name)).run([record])
+    good, bad = drafted_by(sharp_model(name), name), drafted_by(make_model("llama", seed=5), name)
+    assert good.run([record]) == bad.run([record]) == answers
+    assert good.steps < 0.4 * without.steps, "it samples with the same random numbers"
+    assert guesses(bad)
+    for pipeline in (good, bad):
+        pipeline.assert_free()
+
+
+def test_losses_and_sessions_that_join(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    monkeypatch.setattr(drafting, "READ_TOKENS", CONTEXT)  # these pipelines never wait, so it reads nothing meanwhile
+    records = [wanted(n, [n, *PROMPT], 10 + 20 * n, GREEDY) for n in range(1, 4)]
+    answers = FragilePipeline("llama").run(records)
+    for victim in range(3):
+        pipeline = drafted_by(sharp_model("llama"), losses=(Loss(45, victim, 1),))
+        assert pipeline.run(records) == answers
+        assert bool(guesses(pipeline)) == (victim > 0), "this new first stage goes on without the draft model"
+        pipeline.assert_free()
+
+
+def test_a_draft_that_is_always_wrong_is_hardly_asked():
+    wrong = sharp_model("llama")
+    wrong.lm_head.weight = -wrong.lm_head.weight
+    pipeline = drafted_by(wrong)
+    record = wanted(1, PROMPT, 200, GREEDY)
+    assert pipeline.run([record]) == FragilePipeline("llama").run([record])
+    assert guesses(pipeline) < 50
+
+
+def simulated(
+    share: float, draft_seconds: float, further_seconds: float = 0.1, tokens: int = 1000
+) -> tuple[float, int]:
+    """(Speed compared with that without a draft model, number of guesses) if each guess is right with this probability.
+
+    A step with one token takes a second.
+    """
+    length, rng = DraftLength(), random.Random(1)
+    position, seconds, guessed = 0, 0.0, 0
+    while position < tokens:
+        count = length.next(position)
+        right = next((n for n in range(count) if rng.random() >= share), count)
+        step = 1 + further_seconds * count
+        if count:
+            length.drafted(count, draft_seconds * count)
+            length.checked(count, right)
+        length.step_took(count, step)
+        position += 1 + right
+        seconds += step + draft_seconds * count
+        guessed += count
+    return position / seconds, guessed
+
+
+def test_length_follows_what_pays():
+    assert simulated(0.0, 0.1)[0] > 0.98
+    assert simulated(0.5, 2.0)[1] == 2, "it is slower than the model, and one step tells"
+    assert simulated(0.7, 0.05)[0] > 1.6
+    assert simulated(1.0, 0.05)[0] > 4
+
+
+def test_guesses_begin_when_steps_were_measured():
+    length = DraftLength()
+    for _ in range(LEAST_MEASURED):
+        assert length.next(10) == 0
+        assert not length.is_paused(10)
+        length.step_took(0, 1.0)
+    assert length.next(10) == 2
+    for _ in range(8):
+        length.checked(length.next(10), length.next(10))
+    assert length.next(10) == MOST_DRAFTED
+
+
+@pytest.mark.slow  # starts two processes
+def test_runners_load_the_draft_model(tmp_path: Path):
+    model, draft = write_tiny_llama(tmp_path / "large"), write_tiny_llama(tmp_path / "small", layers=2)
+    pipeline = PipelineUnderTest(model, (3,), draft=str(draft))
+    try:
+        record = (origin := pipeline.origin()).open(session(PROMPT, 40))
+        assert origin.ids(record) == plain_greedy(model, PROMPT, 40)
+    finally:
+        pipeline.close()

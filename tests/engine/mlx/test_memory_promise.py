@@ -1,0 +1,118 @@
+"""The memory that the planner counts for a seat is what its engine needs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, cast
+
+import mlx.core as mx
+import pytest
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.loader import load_seat
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.stepping import Stepper, as_tensors
+from meshinfer.pipeline.batching import Forward
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes
+from meshinfer.retired.batching import Batcher
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.steps import StepControl
+from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama
+from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
+
+
+@pytest.mark.parametrize(("context", "sessions"), [(1024, 1), (1024, 2)])
+def test_the_counted_memory_is_close_to_the_peak(tmp_path: Path, context: int, sessions: int) -> None:
+    sizes = {"hidden_size": 384, "intermediate_size": 1152, "num_attention_heads": 6, "num_key_value_heads": 6}
+    directory = write_tiny_llama(tmp_path / "model", layers=8, **sizes)
+    platform = prepare_process()
+    if not platform.keeps_weights:
+        pytest.skip("measured for the CPU kernels only")
+    card = describe_model(directory, ModelId("tiny/llama"))
+    terms = (context, sessions, Arithmetic.FLOAT32_OVER_STORED)
+    counted = card.weight_bytes(0, card.layer_count, terms[2]) + activation_bytes(card, *terms, PREFILL_CHUNK_TOKENS)
+    counted += cache_bytes(card, 0, card.layer_count, *terms, PREFILL_CHUNK_TOKENS)
+
+    mx.clear_cache()
+    before = mx.get_active_memory()
+    mx.reset_peak_memory()
+    seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True)
+    limit = sessions * PREFILL_CHUNK_TOKENS
+    stepper = Stepper(seat, max_rows=sessions, max_tokens=limit, context_tokens=context)
+    tokens: list[int] = []
+
+    def forward(step: Forward) -> None:
+        control = StepControl(batcher.take_operations(), step.cache, step.rows, step.samples)
+        outputs: Any = stepper.run(control, *stepper.accept(control, as_tensors([step.tokens])))
+        mx.eval(outputs)
+        if step.samples:
+            tokens[:] = [1] * len(step.rows)
+
+    batcher = Batcher(
+        forward, lambda: tokens, max_rows=sessions, prompts_at_once=sessions, chunk_tokens=PREFILL_CHUNK_TOKENS
+    )
+    for session in range(1, sessions + 1):
+        batcher.insert(session, [7] * (context - 20))
+        batcher.advance()  # the next one joins while this one is read
+    for _ in range(context // PREFILL_CHUNK_TOKENS + 4):
+        batcher.advance()
+    # Several sessions are counted with half a block of tokens more, which they need only when others have left.
+    peak = mx.get_peak_memory() - before
+    assert 0.95 * peak <= counted <= (1.05 if sessions == 1 else 1.1) * peak
+
+
+def test_unequal_sessions_and_the_prefix_cache_stay_within_the_counted_memory(tmp_path: Path) -> None:
+    """Two short sessions run beside one with most of the pool, outgrow it, and are followed by another long one."""
+    sizes = {"hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 4, "num_key_value_heads": 4}
+    directory = write_tiny_llama(tmp_path / "model", layers=4, **sizes)
+    if not prepare_process().keeps_weights:
+        pytest.skip("measured for the CPU kernels only")
+    card = describe_model(directory, ModelId("tiny/llama"))
+    terms = (512, 4, Arithmetic.FLOAT32_OVER_STORED, 128)
+    placement = Placement(card.model_id, "digest", 4, "pipeline", DIRECT, 512, 4, (Seat(NodeId("node"), 0, 4),))
+    load = LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", 128, 0)
+    seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True)
+    stepper = Stepper(seat, max_rows=4, max_tokens=max_step_tokens(load), context_tokens=512)
+    lengths = ((1500, 200), (10, 220), (50, 220), (2000, 8))
+    origin = Origin([wanted(n, [n] * prompt, answer, GREEDY) for n, (prompt, answer) in enumerate(lengths, 1)])
+    last = LastStage(origin.hear, stepper.vocab_size, 4)
+
+    def run_step(step: int, control: StepControl, tokens: Any) -> None:
+        control, logits = stepper.step(control, tokens)
+        first.answered(step, last.finish_step(control, [] if tokens is None else tokens.tolist(), logits))
+
+    first = FirstStage(load, stepper, run_step, lambda _seconds: False)
+    before = mx.get_active_memory()
+    mx.reset_peak_memory()
+    for record in origin.unfinished(1):
+        first.open(record, cast("Channel", origin))
+    while first.has_work:
+        first.turn()
+    assert len(origin.ended) == 4
+    counted = activation_bytes(card, *terms) + cache_bytes(card, 0, 4, *terms)
+    assert 0.7 * counted < mx.get_peak_memory() - before <= counted
+
+
+def test_a_stage_with_only_the_last_layer_is_counted_without_an_mlp(tmp_path: Path) -> None:
+    sizes = {"hidden_size": 384, "intermediate_size": 3072, "num_attention_heads": 6, "num_key_value_heads": 2}
+    directory = write_tiny_llama(tmp_path / "model", layers=2, **sizes)
+    if not prepare_process().keeps_weights:
+        pytest.skip("measured for the CPU kernels only")
+    card = describe_model(directory, ModelId("tiny/llama"))
+    terms = (PREFILL_CHUNK_TOKENS, 1, Arithmetic.FLOAT32_OVER_STORED, PREFILL_CHUNK_TOKENS)
+    counted = activation_bytes(card, *terms, has_only_last_layer=True) + cache_bytes(card, 1, 2, *terms)
+    stage = load_seat(directory, 1, None, computes_float32=True, keeps_weights=True).stage
+
+    before = mx.get_active_memory()
+    mx.reset_peak_memory()
+    cache = stage.make_cache()
+    carried = [mx.ones(spec.shape) for spec in stage.carried_shapes(1, PREFILL_CHUNK_TOKENS)]
+    stage(mx.ones((1, PREFILL_CHUNK_TOKENS), mx.int32), carried, cache)
+    mx.eval(stage.state_arrays(cache))
+    assert mx.get_peak_memory() - before <= 1.05 * counted < activation_bytes(card, *terms) / 2

@@ -1,0 +1,271 @@
+"""What every engine must do. These tests use only `engine.interface`, under the real scheduler and last stage.
+
+A new engine needs an entry in `SUBJECTS`: a tiny model in its format, and that model's tokens from an independent source.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.interface import ENGINES, Array, Engine, EngineStage, SampleInput, find_engine
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.frames import Tensor, TensorSpec
+from meshinfer.wire.records import OpenSession, Sampling
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.speed_probe import LayerShape
+from meshinfer.wire.steps import StepControl
+from tests.engine import exact_engine
+from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
+from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
+
+PROMPT = list(range(5, 45))
+PROMPTS = ([5, 6, 7], PROMPT, [90], list(range(70, 50, -1)), [3] * 11, [8, 1])
+CUTS = (2, 4)
+
+
+@dataclass(frozen=True)
+class Subject:
+    """An engine under test."""
+
+    make: Callable[[], Any]
+    write_model: Callable[[Path], Path]
+    """Writes a model of `LAYERS` layers and `VOCABULARY` tokens."""
+    greedy: Callable[[Path, Sequence[int], int], list[int]]
+
+
+SUBJECTS = {
+    "mlx": Subject(partial(find_engine, "mlx"), write_tiny_llama, plain_greedy),
+    "exact": Subject(
+        exact_engine.ExactEngine,
+        partial(exact_engine.write_model, layers=LAYERS, vocab_size=VOCABULARY),
+        exact_engine.greedy,
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Model:
+    subject: Subject
+    directory: Path
+
+    def greedy(self, prompt: Sequence[int], count: int) -> list[int]:
+        return self.subject.greedy(self.directory, prompt, count)
+
+
+@pytest.fixture(params=SUBJECTS)
+def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
+    subject = SUBJECTS[request.param]
+    return Model(subject, subject.write_model(tmp_path / "model"))
+
+
+class Pipeline:
+    """The stages of a model in one process. Steps pass between them as plain buffers."""
+
+    def __init__(self, model: Model, cuts: Sequence[int] = CUTS, *, context: int = 128, drafts: bool = False) -> None:
+        edges = enumerate(itertools.pairwise([0, *cuts, LAYERS]))
+        seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
+        placement = Placement(ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats)
+        path = str(model.directory)
+        self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", 8, 0, draft_path=path if drafts else "")
+        self._model = model
+        self.steps: list[StepControl] = []
+        self.stages = [self._stage(index) for index in range(len(seats))]
+        self.origin = Origin([])
+        self._connect()
+
+    def run(self, *records: OpenSession, until: Callable[[], bool] = lambda: False) -> list[list[int]]:
+        self.origin = Origin(records)
+        return self._work(until)
+
+    def fail_over(self, lost: int) -> list[list[int]]:
+        """Replace a stage, and finish the sessions in the next epoch."""
+        self._load = replace(self._load, epoch=self._load.epoch + 1)
+        for stage in self.stages:
+            stage.keep_sessions()
+        self.stages[lost] = self._stage(lost)
+        self._connect()
+        return self._work(lambda: False)
+
+    def _stage(self, index: int) -> EngineStage:
+        engine: Engine = self._model.subject.make()
+        load = replace(self._load, seat_index=index, draft_path="" if index else self._load.draft_path)
+        stage = engine.load(load, lambda *_: None, lambda: False)
+        stage.warm_up(4)
+        return stage
+
+    def _connect(self) -> None:
+        context = self._load.placement.context_tokens
+        for index, stage in enumerate(self.stages):
+            stage.set_stage(index, len(self.stages))
+            stage.set_limits(max_rows=4, max_tokens=max_step_tokens(self._load), context_tokens=context)
+            stage.sessions.count_down(0.0)
+        last = self.stages[-1]
+        self._last = LastStage(lambda *sent: self.origin.hear(*sent), last.vocab_size, 4, sampler=last.sampler)  # noqa: PLW0108 - the origin changes
+        self._first = FirstStage(self._load, self.stages[0], self._run_step, lambda _: False, self._clock)
+
+    def _clock(self) -> float:
+        return 1000 + len(self.steps) / 1000
+
+    def _work(self, until: Callable[[], bool]) -> list[list[int]]:
+        for record in self.origin.unfinished(self._load.epoch):
+            self._first.open(record, cast("Channel", self.origin))
+        while self._first.has_work and not until():
+            self._first.turn()
+        return list(self.origin.emitted.values())
+
+    def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
+        self.steps.append(control)
+        ids = () if tokens is None else self.stages[0].to_tensors([tokens])
+        control, outputs = self.stages[0].step(control, tokens)
+        for before, stage in itertools.pairwise(self.stages):
+            tensors = (*ids, *before.to_tensors(outputs))
+            assert sum(len(tensor.data) for tensor in tensors) <= stage.max_payload_bytes
+            control, outputs = stage.step(control, *stage.accept(control, tensors))
+        run_ahead = partial(self._first.run_ahead, control) if len(self.stages) == 1 else None
+        answer = self._last.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
+        self._first.answered(step, answer)
+        for stage in self.stages:
+            stage.record()
+            stage.build_ahead()
+
+
+def sessions(count: int, sampling: Sampling = GREEDY) -> list[OpenSession]:
+    return [wanted(number, prompt, count, sampling) for number, prompt in enumerate(PROMPTS, 1)]
+
+
+# --- stages ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("cuts", [(), (1,), CUTS])
+def test_batched_sessions_get_the_tokens_of_the_whole_model(model: Model, cuts: Sequence[int]):
+    pipeline = Pipeline(model, cuts)
+    assert pipeline.run(*sessions(10)) == [model.greedy(prompt, 10) for prompt in PROMPTS]
+    assert max(len(step.rows) for step in pipeline.steps) > 1
+
+
+def test_a_seed_gives_the_same_tokens_alone_and_in_a_split_batch(model: Model):
+    records, whole = sessions(10, Sampling(seed=7, temperature=2)), Pipeline(model, ())
+    alone = [whole.run(record)[0] for record in records]
+    assert Pipeline(model).run(*records) == alone
+    assert whole.run(*sessions(10, Sampling(seed=8, temperature=2))) != alone
+
+
+def test_speculative_decoding_changes_no_token(model: Model):
+    prompt, pipeline = [1, 2, 3, 4, 5, 6, 7, 8] * 3, Pipeline(model)
+    assert pipeline.run(wanted(1, prompt, 10, GREEDY)) == [model.greedy(prompt, 10)]
+    assert any(step.has_draft_tokens for step in pipeline.steps) == pipeline.stages[0].can_speculate
+
+
+def test_a_model_drafts_its_own_tokens_also_after_a_rejection(model: Model):
+    draft = Pipeline(model, drafts=True).stages[0].draft
+    assert draft is not None
+    draft.prefill(PROMPT, 30)
+    assert draft.uncached(PROMPT) == 10
+    drafted = draft.propose(PROMPT, 4, lambda _: SampleInput(GREEDY, 0))
+    assert drafted == model.greedy(PROMPT, 4)
+    corrected = [*PROMPT, drafted[0], (drafted[1] + 1) % VOCABULARY]
+    assert draft.uncached(corrected) == 1
+    assert draft.propose(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == model.greedy(corrected, 4)
+
+
+def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Model):
+    pipeline, other = Pipeline(model), [*PROMPT[:36], 1, 2, 3]
+    pipeline.run(wanted(1, PROMPT, 5, GREEDY))
+    assert pipeline.run(wanted(2, other, 5, GREEDY)) == [model.greedy(other, 5)]
+    assert list(pipeline.origin.cached.values()) == [36]
+
+
+@pytest.mark.parametrize("lost", range(3))
+def test_sessions_continue_with_the_same_tokens_after_a_failover(model: Model, lost: int):
+    pipeline = Pipeline(model)
+    begun = pipeline.run(*sessions(12), until=lambda: len(pipeline.steps) >= 14)
+    assert any(0 < len(tokens) < 12 for tokens in begun)
+    assert pipeline.fail_over(lost) == [model.greedy(prompt, 12) for prompt in PROMPTS]
+
+
+def test_preempted_sessions_continue_with_the_same_tokens(model: Model):
+    pipeline, prompts = Pipeline(model, context=80), ([5, 6, 7], [8, 1])
+    records = [replace(wanted(number, prompt, 170, GREEDY), guesses=False) for number, prompt in enumerate(prompts, 1)]
+    assert pipeline.run(*records) == [model.greedy(prompt, 170) for prompt in prompts]
+    assert sum(len(step.started) for step in pipeline.steps) > len(records)
+
+
+def test_ended_sessions_keep_only_their_prefix_cache(model: Model):
+    pipeline = Pipeline(model)
+    pipeline.run(*sessions(5))
+    for stage in pipeline.stages:
+        assert (stage.cache_bytes, stage.batched_rows, stage.sessions.positions()) == (0, 0, {})
+        assert stage.sessions.usable_length(PROMPT) == len(PROMPT)
+        before = stage.read_memory().active
+        stage.clear()
+        assert stage.sessions.size_bytes == 0
+        assert stage.read_memory().active < before
+
+
+@pytest.mark.parametrize("damage", ["no activations", "other shape", "unknown token", "wrong position"])
+def test_an_invalid_step_is_refused(model: Model, damage: str):
+    pipeline = Pipeline(model)
+    pipeline.run(wanted(1, PROMPT, 5, GREEDY), until=lambda: bool(pipeline.steps))
+    first, second, _ = pipeline.stages
+    control = StepControl(cache=pipeline.steps[0].cache, rows=((1, 8, 4),))
+    tokens = first.token_array([PROMPT[8:12]])
+    ids, *carried = first.to_tensors([tokens, *first.step(control, tokens)[1]])
+    second.accept(control, [ids, *carried])
+    match damage:
+        case "no activations":
+            carried = []
+        case "other shape":
+            ids = Tensor(TensorSpec("int32", (2, 2)), ids.data)
+        case "unknown token":
+            (ids,) = first.to_tensors([first.token_array([[1, 2, 3, VOCABULARY]])])
+        case _:
+            control = replace(control, rows=((1, 9, 4),))
+    with pytest.raises(ProtocolError):
+        second.step(control, *second.accept(control, [ids, *carried]))
+
+
+# --- engines of the product -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ENGINES)
+def test_a_card_has_the_sizes_and_cut_points_of_the_model(name: str, tmp_path: Path):
+    directory = SUBJECTS[name].write_model(tmp_path / "model")
+    card, uses = find_engine(name).describe(directory, ModelId("tiny/model"))
+    assert (card.layer_count, card.vocab_size) == (LAYERS, VOCABULARY)
+    assert set(CUTS) <= set(card.cut_points)
+    assert uses
+    assert all((directory / file).is_file() for file, _ in uses)
+
+
+@pytest.mark.parametrize("name", ENGINES)
+def test_a_model_is_accepted_before_its_weights_are_there(name: str, tmp_path: Path):
+    directory = SUBJECTS[name].write_model(tmp_path / "model")
+    engine = find_engine(name)
+    for file in {file for file, _ in engine.describe(directory, ModelId("tiny/model"))[1]}:
+        (directory / file).unlink()
+    assert engine.check(directory) is None
+
+
+@pytest.mark.parametrize("name", ENGINES)
+def test_an_engine_names_its_device_and_measures_it(name: str):
+    engine = find_engine(name)
+    assert engine.prepare().name
+    measured, trial = engine.measure([("float32", LayerShape(64, 128, 2, 2, 256))], 0.0, 0)
+    assert ([each.kind for each in measured], trial) == (["float32"], None)
+
+
+def test_an_unknown_engine_is_refused():
+    with pytest.raises(BadInput, match="unknown engine 'other'"):
+        find_engine("other")
