@@ -20,6 +20,7 @@ from meshinfer.models.transfer import process as piece_process
 from meshinfer.models.transfer.download import PieceFiles
 from meshinfer.models.transfer.process import PieceProcess, StartDownload, StopDownload
 from meshinfer.wire.messages import Done, ModelInfo
+from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.layers_kit import Node
 
 TINY = ModelId("owner/tiny")
