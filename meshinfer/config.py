@@ -10,12 +10,11 @@ from typing import Literal
 import platformdirs
 
 from meshinfer.base.ids import ModelId
-from meshinfer.system.host import is_linux
+from meshinfer.system.host import runner_overhead_bytes
 
 PROBE_BYTES_PER_HOUR = 512 * 1024**2
 
-RUNNER_OVERHEAD_BYTES = (85 if is_linux() else 192) * 1024**2
-"""80 to 95 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so this is an upper limit there."""
+RUNNER_OVERHEAD_BYTES = runner_overhead_bytes()
 CUDA_RUNNER_OVERHEAD_BYTES = 512 * 1024**2
 """The default on a discrete GPU: an estimate for a process's CUDA context, kernels and workspaces."""
 

@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -27,7 +25,12 @@ from meshinfer.cli.leave import end_agent
 from meshinfer.cli.load import is_answering
 from meshinfer.cli.settings_file import chosen_values, settings_of, stored_api_key
 from meshinfer.cli.terminal import Steps, err, printable
-from meshinfer.system.host import is_macos
+from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED, depends_on_terminal
+from meshinfer.system.processes import (
+    Child,
+    module_command,
+    start_child,
+)
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, pid_of
 
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
@@ -75,7 +78,7 @@ def ensure_agent(home: Path, api_key: str = "") -> tuple[str, bool]:
 
 def _has_lost_the_lan(home: Path, url: str) -> bool:
     """Whether an idle background agent would get the local network by a restart from this terminal."""
-    if not is_macos() or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
+    if not depends_on_terminal() or not runs_in_background(home) or not lan_refusal(url, api_key_of(home)):
         return False
     from meshinfer.mesh.lan_access import refused_multicast
     from meshinfer.transport.addresses import lan_interfaces
@@ -85,8 +88,6 @@ def _has_lost_the_lan(home: Path, url: str) -> bool:
 
 def lan_refusal(url: str, api_key: str) -> str:
     """The agent's warning that the system denies it local network access; empty if there is none or it does not respond."""
-    from meshinfer.mesh.lan_access import REFUSED
-
     try:
         own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
     except MeshinferError:
@@ -172,7 +173,7 @@ def _starting(home: Path) -> Generator[None]:
         lock.release()
 
 
-def _await_agent(home: Path, process: subprocess.Popen[bytes] | None = None) -> str | None:
+def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     """The URL of the agent that is starting; None if there is none, or it ends first."""
     deadline, steps = time.monotonic() + START_SECONDS, Steps()
     try:
@@ -190,36 +191,22 @@ def _await_agent(home: Path, process: subprocess.Popen[bytes] | None = None) -> 
 
 
 def _start(home: Path, environment: Mapping[str, str]) -> str:
-    from meshinfer.mesh.lan_access import DETACHED_VARIABLE
-
-    # -P: a folder named meshinfer in the working directory is not the package.
-    command = [sys.executable, "-P", "-m", "meshinfer.cli", "up", "--home", str(home)]
+    command = module_command("meshinfer.cli", "up", "--home", str(home))
     settings = settings_of(home)
     if "api_port" not in chosen_values(home) and not _is_free(settings.api_host, settings.api_port):
         command += ["--api-port", "0"]
     paths = {
         name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))
     }
+    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "0", DETACHED_VARIABLE: "1"}
     log = home / LOG_NAME
     try:
         with suppress(FileNotFoundError):
             log.replace(home / f"{LOG_NAME}.1")
         log.touch(mode=0o600)
         with log.open("ab") as output:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                cwd=home,
-                env={
-                    **environment,
-                    **paths,
-                    "MESHINFER_HOME": str(home),
-                    "FORCE_COLOR": "0",
-                    DETACHED_VARIABLE: "1",
-                },
-                start_new_session=True,
+            process, _ = start_child(
+                command, stdout=output, stderr=output, cwd=home, env={**environment, **paths, **own}
             )
         (home / _PID_NAME).write_text(f"{process.pid}\n")
     except OSError as error:

@@ -14,6 +14,7 @@ from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, out, print_json, with_home
+from meshinfer.system.local_network import WSL_NAT, is_behind_wsl_nat
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -94,8 +95,6 @@ def invite(home: HomeOption = None, as_json: JsonOption = False) -> None:
 
 def warn_of_wsl_nat() -> None:
     """Explain why other laptops cannot reach this one, if WSL is the cause."""
-    from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
-
     if is_behind_wsl_nat():
         err.print(Text(f"{WSL_NAT[0].upper()}{WSL_NAT[1:]}.", style="yellow"), soft_wrap=True)
 

@@ -18,6 +18,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
+from meshinfer.system.processes import replace_process
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -148,7 +149,7 @@ def launch(
     if served.context_tokens < _LEAST_CONTEXT:
         err.print(f"This context may be too short for its first request: {_LEAST_CONTEXT} suffice.", style="yellow")
     start = known.start(served)
-    os.execve(program, [program, *start.arguments, *(arguments or ())], {**os.environ, **start.environment})  # noqa: S606 - the coding agent gets the terminal and all signals
+    replace_process([program, *start.arguments, *(arguments or ())], {**os.environ, **start.environment})
 
 
 def models_to_use(url: str, api_key: str) -> list[str]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import errno
 import ipaddress
 import logging
-import os
 import socket
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ import trio
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.mesh.addresses import ip_of
 from meshinfer.system.host import system_name
+from meshinfer.system.local_network import refusal_advice, refuses_silent_hosts
 from meshinfer.transport.addresses import lan_interfaces, parse_address, vpn_interfaces
 
 log = logging.getLogger(__name__)
@@ -36,10 +36,6 @@ CONNECT_SECONDS = 4.0
 ABSENT_SECONDS = 2.0
 """A later EHOSTUNREACH means that address resolution failed, so the packet had passed this machine's firewall."""
 PEERS_TRIED = 4
-REFUSED = "this machine refuses meshinfer the local network"
-"""The beginning of each warning."""
-DETACHED_VARIABLE = "MESHINFER_DETACHED"
-"""Set for the agent that `meshinfer run` starts. Its parent is process 1, like that of a service."""
 _REFUSALS = frozenset({errno.EPERM, errno.EACCES, errno.EHOSTUNREACH, errno.EINVAL})
 """A firewall gives EPERM. Routes of the types prohibit, unreachable and blackhole give the other three."""
 _MULTICAST_GROUP = "224.0.0.251"
@@ -97,7 +93,7 @@ def on_lan(addresses: Iterable[str], interfaces: Sequence[ipaddress.IPv4Interfac
 
 async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = system_name()) -> bool:
     """Whether the system refuses the LAN, by the addresses of `peers` in it and by the `multicast` that it refuses."""
-    if platform == "darwin" or not peers:  # macOS also refuses datagrams to a host that has just failed to answer
+    if refuses_silent_hosts(platform) or not peers:
         return multicast == "all"
     verdicts: list[bool] = []
 
@@ -110,34 +106,8 @@ async def is_refused(peers: Sequence[str], *, multicast: Share, platform: str = 
     return any(verdicts)
 
 
-def advice(platform: str, vpns: Sequence[str], subnet: str, *, is_service: bool, is_detached: bool = False) -> str:
-    """The cause and, after a full stop, the remedy. It fits a card's warning."""
-    vpn = f"LAN access in your VPN ({vpns[0]})" if vpns else ""
-    if platform == "darwin":
-        do = _macos_remedy(is_service, is_detached)
-        return f"{REFUSED}. {do}{f', or allow {vpn}' if vpn else ''}"
-    firewall = f"outgoing traffic in the firewall, for example with `sudo ufw allow out to {subnet}`"
-    return f"{REFUSED}. Allow {f'{vpn}, or {firewall}' if vpn else f'{firewall}, or LAN access in your VPN'}"
-
-
-def _macos_remedy(is_service: bool, is_detached: bool) -> str:
-    """MacOS decides by the program that is responsible for a process: the terminal, or for a launchd agent Python itself."""
-    settings = "System Settings > Privacy & Security > Local Network"
-    if is_detached:  # it may lose its terminal's permission when that quits
-        return f"Run `meshinfer restart` in a terminal that is allowed in {settings}"
-    if is_service:  # macOS does not list every Python, and some it refuses without asking
-        return f"Allow it for Python in {settings} (if not listed: `meshinfer service remove`, then `meshinfer up`)"
-    return f"Allow it for your terminal in {settings}"
-
-
-def macos_remedy() -> str:
-    """How to give this process access to the local network."""
-    return _macos_remedy(os.getppid() == 1, DETACHED_VARIABLE in os.environ)
-
-
 def _advice_here(interfaces: Sequence[ipaddress.IPv4Interface]) -> str:
-    subnet, is_detached = str(interfaces[0].network), DETACHED_VARIABLE in os.environ
-    return advice(system_name(), vpn_interfaces(), subnet, is_service=os.getppid() == 1, is_detached=is_detached)
+    return refusal_advice(vpn_interfaces(), str(interfaces[0].network))
 
 
 async def refusal(peers: Iterable[str]) -> str:

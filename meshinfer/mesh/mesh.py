@@ -38,7 +38,7 @@ from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, Self
 from meshinfer.mesh.gossip import Gossip, GossipStatistics
 from meshinfer.mesh.indirect import IndirectProbes
 from meshinfer.mesh.key_copies import KeyCopies
-from meshinfer.mesh.lan_access import REFUSED, LanAccess
+from meshinfer.mesh.lan_access import LanAccess
 from meshinfer.mesh.links.far_links import FarLinks
 from meshinfer.mesh.links.probe_offers import ProbeChannels
 from meshinfer.mesh.links.prober import LinkProber, LinkProberStatistics
@@ -67,6 +67,7 @@ from meshinfer.mesh.neighbours import Wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import Pinger, PingerStatistics
 from meshinfer.mesh.view import MergeResult, View, ViewStatistics
+from meshinfer.system.local_network import REFUSED
 from meshinfer.topology.card import NodeCard, SeatState
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -6,7 +6,6 @@ threads call back; the methods here block, so call them in a thread.
 
 from __future__ import annotations
 
-import errno
 import logging
 import secrets
 import socket
@@ -19,8 +18,8 @@ from dataclasses import dataclass
 from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
 from meshinfer.mesh.addresses import ip_of
-from meshinfer.mesh.lan_access import macos_remedy
 from meshinfer.system.host import system_name
+from meshinfer.system.local_network import explain_dropped_multicast
 from meshinfer.transport.addresses import format_address, parse_address, with_scopes
 
 SERVICE = "_meshinfer._tcp.local."
@@ -164,17 +163,4 @@ def why_unheard(addresses: Sequence[str]) -> str:
                 probe.sendto(_QUESTION, _GROUP)
             except OSError as error:
                 refusals.add(error.errno)
-    return explain(refusals, system_name())
-
-
-def explain(refusals: set[int | None], platform: str) -> str:
-    """The text for the error numbers with which this system refused to send."""
-    if platform == "darwin":
-        if errno.EHOSTUNREACH in refusals:
-            return f"macOS does not let this program use the local network. {macos_remedy()}"
-        return f"this Mac drops multicast. Allow Python in System Settings > Network > Firewall. {macos_remedy()}"
-    direction = "outgoing" if refusals & {errno.EPERM, errno.EACCES} else "incoming"
-    return (
-        f"this machine's firewall drops {direction} multicast DNS. Allow UDP port 5353: `sudo ufw allow 5353/udp`, or "
-        "`sudo firewall-cmd --add-service=mdns`"
-    )
+    return explain_dropped_multicast(refusals, system_name())

@@ -7,11 +7,8 @@ with exit code 1.
 
 from __future__ import annotations
 
-import subprocess
-import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import BinaryIO
 
 import msgspec
 
@@ -22,13 +19,7 @@ from meshinfer.models.formats.gguf import gguf_parts
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.async_processes import run_job
-from meshinfer.system.processes import (
-    last_line,
-    module_command,
-    reported_error,
-    start_child,
-    wait_watched,
-)
+from meshinfer.system.processes import Finished, last_line, module_command, reported_error, run_watched
 
 Describe = Callable[[Path, ModelId, ProgressObserver], ModelCard]
 
@@ -36,7 +27,6 @@ _START_SECONDS = 120.0
 """Time for starting the process and importing MLX: 3 s measured, 40 s on a busy machine with a cold disk."""
 _BYTES_PER_SECOND = 20e6
 """The slowest supported disk. It determines the time limit for reading a whole model."""
-_MAX_OUTPUT_BYTES = 4 * 1024 * 1024
 
 
 def engine_command(*arguments: str) -> list[str]:
@@ -44,7 +34,7 @@ def engine_command(*arguments: str) -> list[str]:
     return module_command("meshinfer.runner", *arguments)
 
 
-async def run_engine(arguments: Sequence[str], seconds: float) -> subprocess.CompletedProcess[bytes] | None:
+async def run_engine(arguments: Sequence[str], seconds: float) -> Finished[bytes] | None:
     """Run a job of the engine, as `async_processes.run_job`."""
     return await run_job(engine_command(*arguments), seconds)
 
@@ -111,31 +101,18 @@ def convert_gguf(
 def _run(arguments: list[str], size_bytes: int, what: str, watch: ProgressObserver) -> bytes:
     """Run the engine and return the last line of its output."""
     allowed_seconds = _START_SECONDS + size_bytes / _BYTES_PER_SECOND
-    # Files instead of pipes, because nobody reads the output while the process runs and a full pipe would block it.
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-        process, _ = start_child(engine_command(*arguments), stdout=output, stderr=errors)
-        code = wait_watched(
-            process,
-            allowed_seconds,
-            what,
-            lambda: watch(what, 0, size_bytes),
-            do="check whether the disk works",
-        )
-        line = last_line(_tail(output, _MAX_OUTPUT_BYTES))
-        if code == 0 and line:
-            return line
-        raise reported_error(line) or MeshinferError(
-            f"the engine ended with code {code} while {what}: {_last_lines(errors)}",
-            do="`python -m meshinfer.runner accelerator` shows whether the engine works on this machine",
-        )
-
-
-def _last_lines(errors: BinaryIO) -> str:
-    text = _tail(errors, 4096).decode(errors="replace").strip()
-    return " / ".join(text.splitlines()[-3:]) or "no output"
-
-
-def _tail(file: BinaryIO, count: int) -> bytes:
-    end = file.seek(0, 2)
-    file.seek(max(0, end - count))
-    return file.read(count)
+    done = run_watched(
+        engine_command(*arguments),
+        allowed_seconds,
+        what,
+        lambda: watch(what, 0, size_bytes),
+        do="check whether the disk works",
+    )
+    line = last_line(done.stdout)
+    if done.returncode == 0 and line:
+        return line
+    errors = done.stderr[-4096:].decode(errors="replace").strip().splitlines()
+    raise reported_error(line) or MeshinferError(
+        f"the engine ended with code {done.returncode} while {what}: {' / '.join(errors[-3:]) or 'no output'}",
+        do="`python -m meshinfer.runner accelerator` shows whether the engine works on this machine",
+    )

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import subprocess
 import sys
 import threading
 import time
@@ -22,14 +21,11 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.progress import Progress, ProgressObserver
-from meshinfer.system.async_processes import (
-    read_lines,
-    start_child,
-    stop_child,
-)
+from meshinfer.system.async_processes import read_lines, start_child, stop_child
 from meshinfer.system.priority import lower_priority
 from meshinfer.system.processes import (
     HUB_TOKEN_VARIABLES,
+    PIPE,
     error_line,
     module_command,
     reported_error,
@@ -69,9 +65,9 @@ async def stage_in_process(
 async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> ModelId:
     process, _ = await start_child(
         module_command("meshinfer.models.pull_process", *arguments),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
+        stdin=PIPE,
+        stdout=PIPE,
+        stderr=PIPE,
         env=without_secrets(keep=HUB_TOKEN_VARIABLES),
     )
     errors: deque[str] = deque(maxlen=3)

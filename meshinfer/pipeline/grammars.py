@@ -13,7 +13,6 @@ Only the engine thread calls the methods. A thread of this object reads the proc
 from __future__ import annotations
 
 import logging
-import subprocess
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.system.processes import (
+    Child,
     MessageSocket,
     kill_child,
     start_child,
@@ -118,7 +118,7 @@ class GrammarProcess:
         self._unsent: list[bytes] | None = None
         """Orders for a process that is starting; None while one runs, or none was needed yet."""
         self._connection: MessageSocket | None = None
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Child[bytes] | None = None
 
     def start(self) -> None:
         """Start the process if it does not run."""

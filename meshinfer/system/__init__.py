@@ -1,8 +1,10 @@
 """All that depends on the operating system. Other packages call this one, so a port changes only these files.
 
 host              which system this is
-processes         child processes: start, messages, passed sockets, end; `async_processes` is the same for trio
+processes         child processes and tools: start, messages, passed sockets, end; `async_processes` is the same for trio
+services          systemd and launchd
 sockets           waiting for sockets, TCP options
+local_network     firewalls, WSL's NAT and macOS's Local Network privacy
 files             atomic writes, clones, locks, reads and writes at an offset
 memory, cpu       what the machine and this process have and use; `control_groups` has the limits of containers
 priority          scheduling priority and time slices

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import Literal
 
 
 def system_name() -> str:
@@ -22,3 +23,20 @@ def is_macos() -> bool:
 def user_id() -> int:
     """The number of the user who runs this process."""
     return os.getuid()
+
+
+def gpu_api() -> Literal["metal", "cuda"]:
+    """How a GPU is programmed on this system."""
+    return "metal" if is_macos() else "cuda"
+
+
+def has_unified_memory(platform: str | None = None) -> bool:
+    """Whether a GPU uses main memory on this system, or on the one with this name."""
+    return (platform or system_name()) == "darwin"
+
+
+def runner_overhead_bytes() -> int:
+    """A runner's memory besides its arrays: 80 to 95 MiB on Linux CPUs, with models of all sizes. Macs are not measured, so
+    this is an upper limit there.
+    """
+    return (85 if is_linux() else 192) * 1024**2

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from importlib import metadata
 from pathlib import Path
 
 from meshinfer.base.units import MIB
+from meshinfer.system.processes import run_tool
 
 DEVICE_VARIABLE = "MESHINFER_ENGINE_DEVICE"
 """Set by an agent for its engine processes: a GPU's UUID, or `CPU`. Without it, an engine takes the first usable GPU."""
@@ -88,10 +88,10 @@ def list_gpus() -> tuple[Gpu, ...]:
         raise NoDriver("nvidia-smi is not installed")
     command = [program, f"--query-gpu={_QUERY}", "--format=csv,noheader,nounits"]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SMI_SECONDS, check=False)
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = run_tool(command, SMI_SECONDS)
+    except OSError as error:
         raise NoDriver("nvidia-smi does not answer") from error
-    lines = (done.stdout + done.stderr).decode(errors="replace").strip().splitlines()
+    lines = (done.stdout + done.stderr).strip().splitlines()
     # If one of several GPUs has failed, the others are still listed.
     gpus = tuple(gpu for line in lines if (gpu := _parse(line)))
     if not gpus:

@@ -12,22 +12,21 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import psutil
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.system.async_processes import (
-    start_child,
-    stop_child,
-)
+from meshinfer.system.async_processes import start_child, stop_child
+from meshinfer.system.processes import DEVNULL, PIPE, tool_output
 
 LOOK_SECONDS = 30.0
 """A laptop under load loses a percent in a minute or two."""
@@ -45,6 +44,19 @@ _LINUX = (
     # GNOME has an idle timer of its own, which ignores logind's locks.
     ("gnome-session-inhibit", "--inhibit", "suspend", "--app-id", "meshinfer", "--reason", _REASON),
 )
+_GNOME = "org.gnome.settings-daemon.plugins.power"
+_MAC_SLEEP = re.compile(r"^\s*sleep\s+(\d+)", re.MULTILINE)
+
+
+class IdleSleep(NamedTuple):
+    """The machine's setting for idle sleep while it is plugged in."""
+
+    minutes: int | None
+    """0: never. None: unknown."""
+    is_preventable: bool
+    """Whether `sleep_assertion` prevents it."""
+    remedy: str
+    """How the user prevents it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +98,32 @@ def inhibitors() -> list[tuple[str, ...]]:
     return [command for command in (_MACOS if sys.platform == "darwin" else _LINUX) if shutil.which(command[0])]
 
 
+def idle_sleep() -> IdleSleep:
+    """Ask macOS or GNOME. Blocks."""
+    if sys.platform == "darwin":
+        minutes = minutes_of_macos(tool_output("pmset", "-g"))
+        tool, remedy = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
+    else:
+        names = ("sleep-inactive-ac-type", "sleep-inactive-ac-timeout")
+        minutes = minutes_of_gnome(*(tool_output("gsettings", "get", _GNOME, name) for name in names))
+        tool, remedy = "gnome-session-inhibit", "switch Automatic Suspend off in Settings > Power"
+    return IdleSleep(minutes, any(command[0] == tool for command in inhibitors()), remedy)
+
+
+def minutes_of_macos(answer: str) -> int | None:
+    """The minutes in the output of `pmset -g`; 0: never."""
+    found = _MAC_SLEEP.search(answer)
+    return int(found[1]) if found else None
+
+
+def minutes_of_gnome(action: str, timeout: str) -> int | None:
+    """The minutes in GNOME's settings; 0: never."""
+    if action.strip("'\" \n") in {"nothing", "blank", "logout"}:
+        return 0
+    digits = timeout.split()[-1:] or [""]
+    return int(digits[0]) // 60 if action and digits[0].isdecimal() else None
+
+
 @asynccontextmanager
 async def sleep_assertion() -> AsyncGenerator[None]:
     """Prevent idle sleep meanwhile. A tool that fails, as in a container or without a desktop, has no effect."""
@@ -93,9 +131,7 @@ async def sleep_assertion() -> AsyncGenerator[None]:
     try:
         for command in inhibitors():
             try:
-                process, _ = await start_child(
-                    [*command, "cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-                )
+                process, _ = await start_child([*command, "cat"], stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL)
             except OSError as error:
                 log.debug("%s cannot be started: %s", command[0], error)
             else:

@@ -12,6 +12,9 @@ There are two kinds of children:
     a server   has a socket pair with its parent, for messages and passed connections (`MessageSocket`). It exits when the
                pair closes, so also when the parent is killed.
     a job      prints JSON, an object per line. The last one is its result, or its error (`error_line`). It can be run by hand.
+
+A tool (`run_tool`) is a program that its caller waits for, such as a compiler or `systemctl`. It gets no secrets either, but
+stays in the caller's session, so Ctrl-C ends it and it can ask for a password.
 """
 
 from __future__ import annotations
@@ -22,14 +25,19 @@ import socket
 import struct
 import subprocess
 import sys
+import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from typing import Any
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import IO, Any, NoReturn
 
 from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, ProtocolError
 from meshinfer.system.sockets import READABLE, Poller
+
+Child = subprocess.Popen
+Finished = subprocess.CompletedProcess
+PIPE, DEVNULL = subprocess.PIPE, subprocess.DEVNULL
 
 HUB_TOKEN_VARIABLES = frozenset({"HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"})
 SECRET_VARIABLES = frozenset({"MESHINFER_JOIN_CODE", "MESHINFER_API_KEY", *HUB_TOKEN_VARIABLES})
@@ -40,8 +48,11 @@ LOOK_SECONDS = 0.2
 KILLED_SECONDS = 5.0
 """How long to wait for a killed process. The kernel frees tens of gigabytes in 1 to 2 s. A process that hangs in the
 kernel (a dead disk, a driver) may never end."""
+QUERY_SECONDS = 5.0
+"""Time limit for a tool that only reports a setting."""
 MESSAGE_HEADER = struct.Struct(">I")
 """The length of the message that follows."""
+_MAX_OUTPUT_BYTES = 4 * 1024 * 1024
 
 
 # --- start and end --------------------------------------------------------------------------------
@@ -85,16 +96,14 @@ def prepare_child(
         on_error.pop_all()
 
 
-def start_child(
-    command: Sequence[str], *, sockets: int = 0, **options: Any
-) -> tuple[subprocess.Popen[bytes], list[socket.socket]]:
+def start_child(command: Sequence[str], *, sockets: int = 0, **options: Any) -> tuple[Child[Any], list[socket.socket]]:
     """Start a child with `sockets` socket pairs, and return it and our ends. `options` are those of `subprocess.Popen`.
 
     Raises:
         OSError: the process cannot be started.
     """
     with prepare_child(command, sockets, options) as (arguments, all_options, ours):
-        return subprocess.Popen[bytes](arguments, **all_options), ours
+        return subprocess.Popen[Any](arguments, **all_options), ours
 
 
 def parent_socket(argument: int | str) -> socket.socket:
@@ -102,16 +111,22 @@ def parent_socket(argument: int | str) -> socket.socket:
     return socket.socket(fileno=int(argument))
 
 
-def kill_child(process: subprocess.Popen[Any]) -> None:
+def has_ended(process: Child[Any], seconds: float) -> bool:
+    """Whether a child ends within `seconds`."""
+    try:
+        process.wait(seconds)
+    except subprocess.TimeoutExpired:
+        return False
+    return True
+
+
+def kill_child(process: Child[Any]) -> None:
     """Kill a child that still runs, and wait up to `KILLED_SECONDS` for its end."""
     process.kill()
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(KILLED_SECONDS)
+    has_ended(process, KILLED_SECONDS)
 
 
-def wait_watched(
-    process: subprocess.Popen[Any], seconds: float, what: str, look: Callable[[], None], *, do: str
-) -> int:
+def wait_watched(process: Child[Any], seconds: float, what: str, look: Callable[[], None], *, do: str) -> int:
     """Wait for `process` and return its exit code. Calls `look` regularly; if that raises, the process is killed.
 
     Raises:
@@ -119,15 +134,59 @@ def wait_watched(
     """
     deadline = time.monotonic() + seconds
     try:
-        while True:
-            try:
-                return process.wait(LOOK_SECONDS)
-            except subprocess.TimeoutExpired:
-                look()
+        while not has_ended(process, LOOK_SECONDS):
+            look()
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(f"{what} took more than {seconds:.0f} s", do=do)
+        return process.returncode
     finally:
         kill_child(process)
+
+
+def run_watched(
+    command: Sequence[str], seconds: float, what: str, look: Callable[[], None], *, do: str, **options: Any
+) -> Finished[bytes]:
+    """Start a child, wait for it as `wait_watched` does, and return the end of its output."""
+    # Files instead of pipes, because nobody reads the output while the process runs and a full pipe would block it.
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+        process, _ = start_child(command, stdout=output, stderr=errors, **options)
+        return Finished(command, wait_watched(process, seconds, what, look, do=do), _tail(output), _tail(errors))
+
+
+def _tail(file: IO[bytes]) -> bytes:
+    file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_OUTPUT_BYTES))
+    return file.read(_MAX_OUTPUT_BYTES)
+
+
+def replace_process(command: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+    """Continue as another program, which gets the terminal and all signals. `command` begins with its path."""
+    os.execve(command[0], list(command), environment)  # noqa: S606
+
+
+# --- tools ----------------------------------------------------------------------------------------
+
+
+def run_tool(command: Sequence[str], seconds: float | None = None, **options: Any) -> Finished[str]:
+    """Run a tool and return its output, whatever its exit code. `options` are those of `subprocess.Popen`.
+
+    Raises:
+        TimeoutError: it was killed after `seconds`.
+        OSError: it cannot be started.
+    """
+    options = {"stdin": DEVNULL, "stdout": PIPE, "stderr": PIPE, "env": without_secrets(), **options}
+    try:
+        return subprocess.run(command, text=True, errors="replace", timeout=seconds, check=False, **options)
+    except subprocess.TimeoutExpired as error:
+        raise TimeoutError(str(error)) from None
+
+
+def tool_output(*command: str) -> str:
+    """The output of a tool that reports a setting; empty if it is missing, fails or hangs."""
+    try:
+        done = run_tool(command, QUERY_SECONDS)
+    except OSError:
+        return ""
+    return done.stdout if done.returncode == 0 else ""
 
 
 # --- servers --------------------------------------------------------------------------------------

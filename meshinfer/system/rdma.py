@@ -7,23 +7,27 @@ about this, because they may use Wi-Fi or Ethernet.
 
 from __future__ import annotations
 
-import subprocess
 from collections import defaultdict
 from collections.abc import Sequence
 from ipaddress import IPv4Interface
 
 import ifaddr
 
+from meshinfer.system.host import is_macos
+from meshinfer.system.processes import tool_output
+
 Port = tuple[str, str]
 """A device and its subnet, such as `("rdma_en2", "192.168.0.0/30")`."""
 
 
+def has_rdma() -> bool:
+    """Whether this is a Mac with a port that was set up for RDMA. Blocks."""
+    return is_macos() and bool(rdma_ports())
+
+
 def rdma_ports() -> list[Port]:
     """This machine's RDMA ports that have an IPv4 address. Members of the Thunderbolt Bridge have none. Blocks."""
-    try:
-        listed = subprocess.run(["ibv_devices"], capture_output=True, text=True, timeout=5, check=False).stdout.split()
-    except (OSError, subprocess.TimeoutExpired):
-        return []
+    listed = tool_output("ibv_devices").split()
     return [
         (f"rdma_{adapter.name}", str(IPv4Interface((ip.ip, ip.network_prefix)).network))
         for adapter in ifaddr.get_adapters()

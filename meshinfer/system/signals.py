@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+
+from meshinfer.system.processes import Child, kill_child
 
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 INTERRUPTED_EXIT_CODE = 128 + signal.SIGINT
@@ -85,9 +86,21 @@ async def handle_ending_signals(callback: Callable[[], None]) -> None:
         signal.signal(signal.SIGINT, lambda _number, _frame: os._exit(INTERRUPTED_EXIT_CODE))
 
 
-def freeze(process: subprocess.Popen[Any]) -> None:
-    """Stop a process from running without ending it."""
-    process.send_signal(signal.SIGSTOP)
+def kill_trees(*processes: Child[Any]) -> None:
+    """Kill children and their descendants, and wait for the children as `kill_child` does."""
+    import psutil  # noqa: PLC0415 - most commands start without it
+
+    alive = [process for process in processes if process.poll() is None]
+    for process in alive:
+        process.send_signal(signal.SIGSTOP)  # or it could start another process, or log the end of the others
+    for process in alive:
+        with suppress(psutil.Error):
+            for descendant in psutil.Process(process.pid).children(recursive=True):
+                with suppress(psutil.Error):
+                    descendant.kill()
+        process.kill()
+    for process in alive:
+        kill_child(process)
 
 
 def killed_by(exit_code: int) -> str:

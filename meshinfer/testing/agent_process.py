@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
-import subprocess
 import sys
 import threading
 from collections.abc import Generator, Mapping, Sequence
@@ -25,6 +25,13 @@ from typing import Any
 import psutil
 
 from meshinfer.base.ids import NodeId
+from meshinfer.system.processes import (
+    DEVNULL,
+    PIPE,
+    Child,
+    has_ended,
+    start_child,
+)
 
 START_SECONDS = 90.0
 STOP_SECONDS = 60.0
@@ -42,7 +49,7 @@ class RunningAgent:
     """An agent that was started. It may not serve yet, or may have ended."""
 
     home: Path
-    process: subprocess.Popen[str]
+    process: Child[str]
     log_file: Path
     started: dict[str, Any] = field(default_factory=dict[str, Any])
     """The output of `up --json`; empty before `wait_started`."""
@@ -144,14 +151,14 @@ def launch(
     if ends_with_us:
         command.append("--end-with-stdin")
     with log_file.open("a") as log:
-        process = subprocess.Popen(
+        process, _ = start_child(
             [*command, *options],
-            stdout=subprocess.PIPE,
+            stdout=PIPE,
             stderr=log,
             # Nothing is written to this pipe. It closes when this process ends.
-            stdin=subprocess.PIPE if ends_with_us else subprocess.DEVNULL,
+            stdin=PIPE if ends_with_us else DEVNULL,
             text=True,
-            env=environment,
+            env=os.environ if environment is None else environment,
             start_new_session=ends_with_us,
         )
     return RunningAgent(home, process, log_file)
@@ -166,7 +173,7 @@ def agent(home: Path, *options: str) -> Generator[RunningAgent]:
 
 
 @contextmanager
-def ending(process: subprocess.Popen[str]) -> Generator[None]:
+def ending(process: Child[str]) -> Generator[None]:
     """End an agent and all its processes when the block ends."""
     try:
         yield
@@ -174,7 +181,7 @@ def ending(process: subprocess.Popen[str]) -> Generator[None]:
         end(process)
 
 
-def end(process: subprocess.Popen[str], seconds: float = STOP_SECONDS) -> None:
+def end(process: Child[str], seconds: float = STOP_SECONDS) -> None:
     """End an agent and its runners. If it has already ended, only release its resources.
 
     Raises:
@@ -185,9 +192,7 @@ def end(process: subprocess.Popen[str], seconds: float = STOP_SECONDS) -> None:
         runners = children(process)
         process.terminate()
     forced = ""
-    try:
-        process.wait(seconds)
-    except subprocess.TimeoutExpired:
+    if not has_ended(process, seconds):
         forced = f"the agent did not end within {seconds:.0f} s"
         process.kill()
         process.wait(STOP_SECONDS)
@@ -202,7 +207,7 @@ def end(process: subprocess.Popen[str], seconds: float = STOP_SECONDS) -> None:
         raise AgentProcessError(forced or f"{len(alive)} runners outlived their agent")
 
 
-def children(process: subprocess.Popen[str]) -> list[psutil.Process]:
+def children(process: Child[str]) -> list[psutil.Process]:
     """All live descendants of a process."""
     try:
         return psutil.Process(process.pid).children(recursive=True)
@@ -210,7 +215,7 @@ def children(process: subprocess.Popen[str]) -> list[psutil.Process]:
         return []
 
 
-def _first_line(process: subprocess.Popen[str]) -> str:
+def _first_line(process: Child[str]) -> str:
     """The line that the agent prints when it serves; empty if it ends, or prints nothing within START_SECONDS."""
     assert process.stdout is not None
     output = process.stdout

@@ -18,10 +18,7 @@ The list is computed on each call (0.1 ms), so a node's next card shows a change
 from __future__ import annotations
 
 import ipaddress
-import os
-import platform
 import re
-import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 
 import ifaddr
@@ -48,11 +45,6 @@ _VPNS = re.compile(
 _LOOPBACK = re.compile(r"lo\d*(:|$)")
 """`lo` on Linux, also with a label such as `lo:dns`; `lo0` on macOS."""
 
-WSL_NAT = (
-    "other machines cannot reach this one, because WSL puts it behind NAT. Set networkingMode=mirrored under [wsl2] in "
-    "%UserProfile%\\.wslconfig, run `wsl --shutdown`, and allow meshinfer's port in the Hyper-V firewall"
-)
-"""The cause and, after a full stop, the remedy."""
 
 _TRANSLATED = ipaddress.ip_network("192.0.0.0/29")
 """In an IPv6-only network, each machine has an address of these to itself, from which it reaches IPv4 hosts (RFC 7335)."""
@@ -144,16 +136,6 @@ def vpn_interfaces() -> list[str]:
     """The names of VPN interfaces with an IPv4 address. A Mac always has some without one."""
     adapters = (adapter for adapter in ifaddr.get_adapters() if _VPNS.match(adapter.name))
     return [adapter.name for adapter in adapters if any(isinstance(ip.ip, str) for ip in adapter.ips)]
-
-
-def is_behind_wsl_nat() -> bool:
-    """Whether this is WSL 2 in its default networking mode, in which the LAN cannot reach it. Blocks."""
-    try:
-        asked = subprocess.run(["wslinfo", "--networking-mode"], capture_output=True, text=True, timeout=5, check=True)
-    except (OSError, subprocess.SubprocessError):
-        # A WSL without the tool is older than mirrored mode. Containers of Docker Desktop have the kernel but not the variable.
-        return "WSL_DISTRO_NAME" in os.environ and "WSL2" in platform.release()
-    return asked.stdout.strip() == "nat"
 
 
 def _interface_addresses() -> Iterator[tuple[Address, int]]:

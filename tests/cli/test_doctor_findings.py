@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from meshinfer.api.admin.recent_warnings import KEPT_WARNINGS, RecentWarnings
-from meshinfer.cli.doctor.machine import clock, disk, minutes_of_gnome, minutes_of_macos, settings, versions
+from meshinfer.cli.doctor.machine import clock, disk, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
-from meshinfer.mesh.lan_access import REFUSED, advice
 from meshinfer.serving.reachability import ALLOW_RUNNERS
+from meshinfer.system.local_network import REFUSED, advice
+from meshinfer.system.power import minutes_of_gnome, minutes_of_macos
 
 NOW = 1_800_000_000.0
 

@@ -18,11 +18,12 @@ from typer.testing import CliRunner
 from meshinfer.cli import app, background, service
 from meshinfer.mesh import lan_access, responder
 from meshinfer.mesh.key_copies import MAX_WARNING
+from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED
 from meshinfer.transport import home_lock
 from tests.cli.scripted_agent import ScriptedAgent
 
 LAN = [IPv4Interface("192.168.1.20/24")]
-WARNING = f"{lan_access.REFUSED}. Allow it for Python"
+WARNING = f"{REFUSED}. Allow it for Python"
 
 
 def warns(agent: ScriptedAgent, warning: str) -> None:
@@ -45,7 +46,7 @@ async def test_the_first_check_names_the_responsible_program(
     monkeypatch.setattr(lan_access, "lan_interfaces", lambda: LAN)
     monkeypatch.setattr(lan_access, "vpn_interfaces", lambda: ["utun14"])
     if is_detached:
-        monkeypatch.setenv(lan_access.DETACHED_VARIABLE, "1")
+        monkeypatch.setenv(DETACHED_VARIABLE, "1")
     warnings: list[str] = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lan_access.LanAccess(list, list, warnings.append).run)
@@ -62,7 +63,7 @@ def test_service_install_reports_a_refusal(
     agent: ScriptedAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, warning: str
 ) -> None:
     warns(agent, warning)
-    monkeypatch.setattr(service, "_manager", Mock())
+    monkeypatch.setattr(service, "service_manager", Mock(return_value=Mock(hint="")))
     monkeypatch.setattr(home_lock, "api_of", lambda _: agent.url)
 
     done = CliRunner().invoke(app, ["service", "install", "--home", str(tmp_path), "--api-key", "k"])

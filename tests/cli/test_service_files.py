@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.service import carried, launchd_agent, systemd_unit
+from meshinfer.cli.service import carried
+from meshinfer.system.services import launchd_agent, systemd_unit
 
 
 def test_words_and_variables_reach_the_agent_unchanged():

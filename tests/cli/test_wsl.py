@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 
 from meshinfer.cli import app, up
 from meshinfer.cli.doctor import command
-from meshinfer.transport.addresses import dialable_hosts, is_behind_wsl_nat, lan_interfaces
+from meshinfer.system.local_network import is_behind_wsl_nat
+from meshinfer.transport.addresses import dialable_hosts, lan_interfaces
 from meshinfer.transport.mesh_key import new_join_code
 
 REMEDY = "networkingMode=mirrored"

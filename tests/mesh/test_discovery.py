@@ -19,7 +19,8 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, PeerSeen, Self, read_hint
-from meshinfer.mesh.responder import Announced, Responder, explain
+from meshinfer.mesh.responder import Announced, Responder
+from meshinfer.system.local_network import explain_dropped_multicast
 
 PATIENCE_SECONDS = 20
 """On an idle machine agents find each other within half a second; a shared one may take longer."""
@@ -131,7 +132,7 @@ async def test_a_name_of_any_length_and_script_is_announced(name: str) -> None:
 def test_what_the_system_forbids_is_named_with_its_remedy(
     refusals: set[int | None], platform: str, remedy: str
 ) -> None:
-    assert remedy in explain(refusals, platform)
+    assert remedy in explain_dropped_multicast(refusals, platform)
 
 
 # --- records from others ------------------------------------------------------------------------

@@ -13,7 +13,8 @@ from ipaddress import IPv4Interface
 import pytest
 
 from meshinfer.mesh.key_copies import MAX_WARNING
-from meshinfer.mesh.lan_access import REFUSED, Share, advice, is_refused, on_lan
+from meshinfer.mesh.lan_access import Share, is_refused, on_lan
+from meshinfer.system.local_network import REFUSED, advice
 
 in_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("nft")), reason="needs root, iproute2 and nftables"

@@ -14,11 +14,14 @@ import meshinfer
 PACKAGE = Path(meshinfer.__file__).parent
 EXEMPT = {"system", "testing", "retired", "_vendor"}
 ATTRIBUTE = re.compile(
-    r"sys\.platform"
-    r"|os\.(fork|kill|killpg|setsid|nice|[gs]etpriority|sched_\w+|p(read|write)v?|gete?uid|O_NOFOLLOW)"
+    r"sys\.platform|os\.name|host\.is_(linux|macos)"
+    r"|os\.(fork|exec[lv]\w*|(posix_)?spawn\w*|system|popen|kill|killpg|setsid|nice|[gs]etpriority|sched_\w+|p(read|write)v?|gete?uid|O_NOFOLLOW)"
     r"|socket\.(socketpair|send_fds|recv_fds|SCM_RIGHTS|AF_UNIX|TCP_(KEEP\w+|INFO|USER_TIMEOUT|WINDOW_CLAMP))"
-    r"|lowlevel\.FdStream|trio\.open_signal_receiver"
+    r"|lowlevel\.FdStream|lowlevel\.open_process|trio\.(open_signal_receiver|run_process)"
 )
+ALLOWED = {"engine/mlx/": "host.is_linux"}
+"""MLX is built differently for each system, and the CPU kernels replace its functions by ELF symbol interposition."""
+SYSTEMS = {"linux", "darwin", "win32", "windows"}
 KEYWORDS = {"pass_fds", "preexec_fn"}
 PATH = re.compile(r"/(proc|sys|dev)(/|$)")
 
@@ -29,8 +32,11 @@ def system_uses(source: str) -> Iterator[str]:
             case ast.Attribute(ast.Name(owner) | ast.Attribute(attr=owner), name):
                 if ATTRIBUTE.fullmatch(f"{owner}.{name}"):
                     yield f"{owner}.{name}"
-            case ast.ImportFrom(module, names):
-                yield from (name for each in names if ATTRIBUTE.fullmatch(name := f"{module}.{each.name}"))
+            case ast.ImportFrom(str(module), names):
+                owner = module.rpartition(".")[2]
+                yield from (name for each in names if ATTRIBUTE.fullmatch(name := f"{owner}.{each.name}"))
+            case ast.Compare(comparators=[ast.Constant(str(name))]) if name.lower() in SYSTEMS:
+                yield name
             case ast.keyword(str(name)) if name in KEYWORDS:
                 yield name
             case ast.Constant(str(text)) if PATH.match(text):
@@ -45,6 +51,7 @@ def test_other_packages_use_nothing_specific_to_a_system() -> None:
         for path in PACKAGE.rglob("*.py")
         if path.relative_to(PACKAGE).parts[0] not in EXEMPT
         for use in system_uses(path.read_text(encoding="utf-8"))
+        if not any(path.is_relative_to(PACKAGE / place) and use == allowed for place, allowed in ALLOWED.items())
     ]
     assert found == []
 
@@ -52,7 +59,10 @@ def test_other_packages_use_nothing_specific_to_a_system() -> None:
 @pytest.mark.parametrize(
     "source",
     [
-        "sys.platform == 'linux'",
+        "sys.platform.startswith('linux')",
+        "platform.system() == 'Darwin'",
+        "from meshinfer.system.host import is_macos",
+        "os.execve(program, [], {})",
         "from os import killpg",
         "Popen(command, pass_fds=(3,))",
         "open(f'/proc/{pid}/stat')",

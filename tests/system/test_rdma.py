@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import platform
 import subprocess
+import sys
 
 import ifaddr
 import pytest
@@ -26,7 +26,7 @@ def be_a_mac(monkeypatch: pytest.MonkeyPatch, **interfaces: str) -> None:
         ifaddr.Adapter(name, name, [ifaddr.IP(text.partition("/")[0], int(text.partition("/")[2]), name)])
         for name, text in {"en0": "10.0.0.5/24", **interfaces}.items()
     ]
-    monkeypatch.setattr(platform, "system", lambda: "Darwin")
+    monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.setattr(ifaddr, "get_adapters", lambda: adapters)
     monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 0, IBV_DEVICES))
 

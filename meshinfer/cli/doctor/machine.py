@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
-import re
 import shutil
-import subprocess
 import tempfile
 import time
 from collections.abc import Mapping
@@ -29,11 +27,10 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.disk import ModelsDirectory
-from meshinfer.system.host import is_macos
+from meshinfer.system.local_network import WSL_NAT, is_behind_wsl_nat
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import UnusedGpu
-from meshinfer.system.power import battery, inhibitors
-from meshinfer.transport.addresses import WSL_NAT, is_behind_wsl_nat
+from meshinfer.system.power import battery, idle_sleep
 
 LITTLE_DISK_BYTES = 5 * GIB
 """A model of 8 billion parameters at 4 bits takes 4.5 GiB."""
@@ -42,10 +39,6 @@ HUB_SECONDS = 10.0
 CLOCK_SECONDS = 60.0
 """Certificates begin to fail when a clock is wrong by more: those of a new server may be minutes old."""
 _MOVE_MODELS = "name a directory on another disk with `meshinfer config set models_dir PATH`"
-
-_ASK_SECONDS = 5.0
-_GNOME = "org.gnome.settings-daemon.plugins.power"
-_MAC_SLEEP = re.compile(r"^\s*sleep\s+(\d+)", re.MULTILINE)
 
 
 def versions() -> Finding:
@@ -209,46 +202,16 @@ def clock(headers: Mapping[str, str], now: float) -> list[Finding]:
 
 def sleep(stay_awake: bool = True) -> Finding | None:
     """Whether the machine's sleep settings can interrupt the mesh; None if they are unknown. `stay_awake` is the setting."""
-    if is_macos():
-        minutes = minutes_of_macos(_answer("pmset", "-g"))
-        tool, do = "caffeinate", "start the agent with `caffeinate -i meshinfer up`"
-    else:
-        names = ("sleep-inactive-ac-type", "sleep-inactive-ac-timeout")
-        minutes = minutes_of_gnome(*(_answer("gsettings", "get", _GNOME, name) for name in names))
-        tool, do = "gnome-session-inhibit", "switch Automatic Suspend off in Settings > Power"
+    minutes, is_preventable, do = idle_sleep()
     if minutes is None:
         return None
     if minutes == 0:
         return Finding("sleep", "this machine stays awake while it is plugged in")
     text = f"this machine falls asleep after {minutes} min without input"
-    if all(command[0] != tool for command in inhibitors()):
+    if not is_preventable:
         return Finding("sleep", f"{text}, even during a response", f"{do} while others need this machine", "notice")
     if not stay_awake:
         do = "`meshinfer config set stay_awake true` keeps it awake during responses"
         return Finding("sleep", f"{text}, even during a response", do, "notice")
     do = f"if others need this machine between responses too, {do}"
     return Finding("sleep", f"{text}, but not during a response while its lid is open", do, "notice")
-
-
-def minutes_of_macos(answer: str) -> int | None:
-    """The minutes in the output of `pmset -g`; 0: never."""
-    found = _MAC_SLEEP.search(answer)
-    return int(found[1]) if found else None
-
-
-def minutes_of_gnome(action: str, timeout: str) -> int | None:
-    """The minutes in GNOME's settings; 0: never."""
-    if action.strip("'\" \n") in {"nothing", "blank", "logout"}:
-        return 0
-    digits = timeout.split()[-1:] or [""]
-    return int(digits[0]) // 60 if action and digits[0].isdecimal() else None
-
-
-def _answer(*command: str) -> str:
-    """The output of a program; empty if it is missing or fails."""
-    if shutil.which(command[0]) is None:
-        return ""
-    try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=_ASK_SECONDS, check=True).stdout
-    except (OSError, subprocess.SubprocessError, ValueError):
-        return ""

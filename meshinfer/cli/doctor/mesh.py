@@ -8,8 +8,8 @@ from typing import Any
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.status import lost_already, name_of, round_trip, versions
-from meshinfer.mesh.lan_access import REFUSED
 from meshinfer.serving.reachability import ALLOW_RUNNERS
+from meshinfer.system.local_network import REFUSED
 
 _AWAY = {
     "suspect": "is not responding",

@@ -10,7 +10,6 @@ import base64
 import hashlib
 import os
 import re
-import subprocess
 import sys
 import sysconfig
 import tempfile
@@ -27,6 +26,7 @@ from packaging.utils import canonicalize_name
 import meshinfer
 from meshinfer.base.errors import Refused
 from meshinfer.system.nvidia import cuda_build
+from meshinfer.system.processes import module_command, run_tool
 
 _OF_INSTALLATION = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json"}
 _SOURCE_WHEEL = "Wheel-Version: 1.0\nGenerator: meshinfer share\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -61,8 +61,7 @@ def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
 
 def _cpu_build() -> metadata.Distribution:
     """The package mlx-cpu from the engine's cache: the installed one has lost its library to the CUDA build."""
-    command = [sys.executable, "-P", "-m", "meshinfer.engine.mlx.cuda", "--cpu-build"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = run_tool(module_command("meshinfer.engine.mlx.cuda", "--cpu-build"))
     for distribution in metadata.distributions(name="mlx-cpu", path=[done.stdout]) if done.returncode == 0 else ():
         return distribution
     raise Refused("MLX's CPU build is not on this machine", do="share again when the package index can be reached")
@@ -138,7 +137,7 @@ def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tup
 def _kernels() -> dict[str, bytes]:
     """The CPU kernels that this machine has compiled, since the other one may have no compiler."""
     with tempfile.TemporaryDirectory() as scratch:
-        subprocess.run([sys.executable, "-P", "-m", "meshinfer.engine.mlx.cpu.build", scratch], check=False)
+        run_tool(module_command("meshinfer.engine.mlx.cpu.build", scratch), stderr=None)
         return {f"meshinfer/engine/mlx/cpu/{file.name}": file.read_bytes() for file in Path(scratch).iterdir()}
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
@@ -24,6 +23,10 @@ import filelock
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.cpu.build import cache_directory, spare_mlx
 from meshinfer.system import nvidia
+from meshinfer.system.processes import (
+    run_tool,
+    without_secrets,
+)
 
 INSTALL_SECONDS = 3600.0
 """CUDA's libraries have 1.7 GB."""
@@ -113,17 +116,17 @@ def _install(*arguments: str) -> None:
     if find_spec("pip") is None and (uv := shutil.which("uv")):
         installer = [uv, "pip", "install", "--python", sys.executable]
     elsewhere = {"PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON"}
-    environment = {name: value for name, value in os.environ.items() if name not in elsewhere} | {"PIP_USER": "0"}
+    environment = {name: value for name, value in without_secrets().items() if name not in elsewhere} | {
+        "PIP_USER": "0"
+    }
     command = [*installer, "--only-binary=:all:", *arguments]
     try:
         # The installer's progress goes to standard error, since an engine job prints its result on standard output.
-        done = subprocess.run(
-            command, env=environment, stdout=2, stderr=subprocess.PIPE, timeout=INSTALL_SECONDS, check=False
-        )
-    except subprocess.TimeoutExpired as error:
+        done = run_tool(command, INSTALL_SECONDS, env=environment, stdout=2)
+    except TimeoutError as error:
         raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
     if done.returncode != 0:
-        lines = done.stderr.decode(errors="replace").strip().splitlines() or ["no message"]
+        lines = done.stderr.strip().splitlines() or ["no message"]
         raise MeshinferError(f"installing {arguments[-1]} failed: {lines[-1][:300]}")
 
 

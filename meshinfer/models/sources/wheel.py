@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import zipfile
@@ -38,7 +37,7 @@ from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.sources.http_download import download, one_line, open_client, without_login
 from meshinfer.models.store import PartialModel
 from meshinfer.system.files import sizes_below
-from meshinfer.system.processes import wait_watched, without_secrets
+from meshinfer.system.processes import run_watched, without_secrets
 
 WHEEL_DIR_VARIABLE = "MESHINFER_WHEEL_DIR"
 
@@ -141,27 +140,21 @@ def _require_sha256(file: Path, expected: str, watch: ProgressObserver) -> None:
 def fetch_by_pip(wheel: PinnedWheel, file: Path, watch: ProgressObserver) -> None:
     """Download the wheel with pip and the user's configuration. pip gets an environment without meshinfer's secrets."""
     what = f"downloading {wheel.project}"
-    with tempfile.TemporaryDirectory(dir=file.parent) as temporary, tempfile.TemporaryFile() as output:
+    with tempfile.TemporaryDirectory(dir=file.parent) as temporary:
         # pip keeps its temporary files here. Their size shows the progress, which pip's output does not do reliably.
         command = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary=:all:", "--dest", temporary]
-        process = subprocess.Popen(
+        done = run_watched(
             [*command, f"{wheel.project}=={wheel.version}"],
-            env={**without_secrets(), "TMPDIR": temporary},
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-        )
-        code = wait_watched(
-            process,
             _DOWNLOAD_SECONDS,
             what,
             lambda: watch(what, min(max(sizes_below(Path(temporary)), default=0), wheel.size_bytes), wheel.size_bytes),
             do=_ADVICE,
+            env={**without_secrets(), "TMPDIR": temporary},
+            start_new_session=False,  # like any tool, it may ask for a password
         )
         got = Path(temporary) / wheel.file_name
-        if code != 0 or not got.is_file():
-            output.seek(0)
-            lines = output.read().decode(errors="replace").strip().splitlines()
+        if done.returncode != 0 or not got.is_file():
+            lines = (done.stdout + done.stderr).decode(errors="replace").strip().splitlines()
             if any("SSLCertVerificationError" in line for line in lines):  # its last error only says "no distribution"
                 raise PeerLost(
                     "pip does not trust the certificate of the package index",

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import os
 import socket
-import subprocess
 import sys
 import tempfile
 import threading
@@ -43,7 +42,9 @@ from meshinfer.models.transfer.download import (
 )
 from meshinfer.system.priority import lower_priority, set_session_nice, take_short_slices
 from meshinfer.system.processes import (
+    DEVNULL,
     SOCKET_ARGUMENT,
+    Child,
     MessageSocket,
     kill_child,
     module_command,
@@ -159,7 +160,7 @@ class PieceProcess(PieceTransfers):
         self._numbers = count(1)
         self._calling = threading.Lock()
         """Guards everything below."""
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Child[bytes] | None = None
         self._connection: MessageSocket | None = None
         self._wanted_nice = self._nice = 0
 
@@ -237,7 +238,7 @@ class PieceProcess(PieceTransfers):
         self._process, (ours,) = start_child(
             module_command("meshinfer.models.transfer.process", SOCKET_ARGUMENT),
             sockets=1,
-            stdout=subprocess.DEVNULL,
+            stdout=DEVNULL,
             cwd=tempfile.gettempdir(),
         )
         ours.settimeout(ANSWER_SECONDS)

@@ -12,7 +12,6 @@ import logging
 import os
 import platform
 import shutil
-import subprocess
 import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -31,10 +30,11 @@ from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.serving.machine.usable_memory import offered_bytes
 from meshinfer.system.cpu import usable_cores
 from meshinfer.system.files import write_atomically
-from meshinfer.system.host import is_macos
+from meshinfer.system.host import has_unified_memory
 from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.system.nvidia import mlx_library, own_gpu
 from meshinfer.system.processes import (
+    Finished,
     last_line,
 )
 
@@ -65,7 +65,7 @@ class EngineFacts:
     @property
     def is_discrete(self) -> bool:
         """Whether the device has memory of its own."""
-        return self.device_memory_bytes is not None and not is_macos()
+        return self.device_memory_bytes is not None and not has_unified_memory()
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,9 +199,7 @@ async def _ask_engine() -> EngineFacts:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_tell_why_it_takes_long)
         try:
-            done: subprocess.CompletedProcess[bytes] | OSError | None = await run_engine(
-                ["accelerator"], ENGINE_ANSWER_SECONDS
-            )
+            done: Finished[bytes] | OSError | None = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
         except OSError as error:
             done = error
         nursery.cancel_scope.cancel()

@@ -14,7 +14,6 @@ import logging
 import os
 import pickle
 import secrets
-import subprocess
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -29,14 +28,8 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.system import nvidia
-from meshinfer.system.async_processes import (
-    kill_child,
-    read_lines,
-    start_child,
-)
-from meshinfer.system.processes import (
-    module_command,
-)
+from meshinfer.system.async_processes import kill_child, read_lines, start_child
+from meshinfer.system.processes import DEVNULL, PIPE, module_command
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
@@ -191,9 +184,9 @@ async def wait_for_nodes(count: int, main_node_id: NodeId, topology: Callable[[]
 async def _run(name: str, order: bytes, environment: dict[str, str], leaving: trio.Event) -> int | None:
     process, _ = await start_child(
         module_command("meshinfer.agent"),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
+        stdin=PIPE,
+        stdout=DEVNULL,
+        stderr=PIPE,
         env=environment,
     )
     stdin, stderr = process.stdin, process.stderr

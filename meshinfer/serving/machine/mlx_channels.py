@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import platform
-
-from meshinfer.system.rdma import rdma_ports
+from meshinfer.system.rdma import has_rdma
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
 
 def mlx_channels() -> tuple[ChannelKind, ...]:
     """The ring works everywhere. RDMA needs Thunderbolt ports that were set up for it."""
-    return (RING, JACCL) if platform.system() == "Darwin" and rdma_ports() else (RING,)
+    return (RING, JACCL) if has_rdma() else (RING,)

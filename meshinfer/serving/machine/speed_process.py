@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.metadata
 import os
 import platform
-import subprocess
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from meshinfer.system.cpu import cpu_info, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
 from meshinfer.system.processes import (
+    Finished,
     last_line,
     reported_error,
 )
@@ -103,7 +103,7 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     return _answer(done)
 
 
-def _answer(done: subprocess.CompletedProcess[bytes]) -> SpeedReport:
+def _answer(done: Finished[bytes]) -> SpeedReport:
     line = last_line(done.stdout)
     if done.returncode == 0:
         with suppress(ValueError, msgspec.DecodeError):

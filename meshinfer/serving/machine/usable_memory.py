@@ -23,7 +23,7 @@ import trio
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB, format_bytes, format_wait
 from meshinfer.config import Settings
-from meshinfer.system.host import system_name
+from meshinfer.system.host import has_unified_memory, system_name
 from meshinfer.system.memory import available_bytes, footprint_bytes, wired_limit_bytes
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.runner_control import Heartbeat
@@ -91,7 +91,7 @@ def children_bytes() -> int:
 
 def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = system_name()) -> int:
     """Bytes of runners' arrays that the kernel does not count. Without a footprint it reports the resident set, which may omit Metal's buffers."""
-    if platform != "darwin":
+    if not has_unified_memory(platform):
         return 0
     return sum(max(0, each.active_bytes - each.resident_bytes) for each in heartbeats)
 

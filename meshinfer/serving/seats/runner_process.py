@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-import subprocess
 import tempfile
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -19,15 +18,11 @@ import trio
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.models.engine_jobs import engine_command
-from meshinfer.system.async_processes import (
-    kill_child,
-    read_lines,
-    receive_message,
-    send_message,
-    start_child,
-)
+from meshinfer.system.async_processes import kill_child, read_lines, receive_message, send_message, start_child
 from meshinfer.system.processes import (
+    DEVNULL,
     KILLED_SECONDS,
+    PIPE,
     SOCKET_ARGUMENT,
 )
 from meshinfer.system.signals import killed_by
@@ -121,8 +116,8 @@ class RunnerProcess:
         process, (stream,) = await start_child(
             engine_command("seat", "--fd", SOCKET_ARGUMENT),
             sockets=1,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
+            stdout=DEVNULL,
+            stderr=PIPE,
             cwd=tempfile.gettempdir(),
         )
         return cls(process, stream)

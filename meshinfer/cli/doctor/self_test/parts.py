@@ -39,7 +39,7 @@ from meshinfer.cli.bench.report import Measured
 from meshinfer.cli.doctor import machine
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report, private_texts
-from meshinfer.cli.doctor.self_test.sandbox import Sandbox, kill, sandbox
+from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import (
     TIE_IN_16_BITS,
     TIE_IN_FLOAT32,
@@ -55,9 +55,10 @@ from meshinfer.models.engine_jobs import engine_command
 from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.system.cpu import usable_cores
-from meshinfer.system.host import is_macos
+from meshinfer.system.host import gpu_api
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import CPU, choose_gpus, cuda_build
+from meshinfer.system.signals import kill_trees
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer.testing.random_model import LlamaShape, token_ids, write_random_model
 
@@ -258,7 +259,7 @@ class SelfTest:
         def count_token() -> None:
             times.append(time.monotonic())
             if len(times) == _KILL_AT_TOKEN:
-                kill(victim.process)
+                kill_trees(victim.process)
 
         self._completions["failover"] = [_complete(url, self._requests()[1], count_token)]
         [instance] = get(url, "", "/instance")["instances"]
@@ -266,7 +267,7 @@ class SelfTest:
             self._failover_pause = max(later - sooner for sooner, later in pairwise(times))
 
     def _score(self) -> None:
-        kill(*(agent.process for agent in self._agents.values()))  # frees their memory
+        kill_trees(*(agent.process for agent in self._agents.values()))  # frees their memory
         distinct = list(dict.fromkeys(each for part in self._completions.values() for each in part if each.tokens))
         asked = [{"prompt": each.request.prompt, "tokens": each.tokens, "seed": each.request.seed} for each in distinct]
         self._margins = dict(zip(distinct, self._ask_mlx_lm({"completions": asked}), strict=True))
@@ -275,7 +276,7 @@ class SelfTest:
 
     @property
     def _kind(self) -> Literal["cpu", "metal", "cuda"]:
-        return "cpu" if self._device["computes_float32"] else "metal" if is_macos() else "cuda"
+        return "cpu" if self._device["computes_float32"] else gpu_api()
 
     @property
     def _point(self) -> Point:

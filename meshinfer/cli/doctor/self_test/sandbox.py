@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Generator, Sequence
@@ -15,19 +14,22 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.cli.settings_file import VARIABLES
 from meshinfer.system.nvidia import DEVICE_VARIABLE
-from meshinfer.system.processes import without_secrets
-from meshinfer.system.signals import freeze, guaranteed_cleanup
-from meshinfer.testing.agent_process import AgentProcessError, RunningAgent, children, launch
+from meshinfer.system.processes import (
+    PIPE,
+    Child,
+    start_child,
+    without_secrets,
+)
+from meshinfer.system.signals import guaranteed_cleanup, kill_trees
+from meshinfer.testing.agent_process import AgentProcessError, RunningAgent, launch
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 
 _PRIVATE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--leave-at-battery", "0")
 _END_SECONDS = 10.0
-"""For killed processes to end, and for the thread that waited for them."""
+"""For the thread that waited for the killed processes."""
 
 
 class Sandbox:
@@ -46,7 +48,7 @@ class Sandbox:
             "PYTHONSAFEPATH": "1",  # the current directory may contain a file named mlx.py
             "TMPDIR": str(directory),  # killed processes leave their temporary files
         }
-        self._processes: list[subprocess.Popen[str]] = []
+        self._processes: list[Child[str]] = []
         self._worker: threading.Thread | None = None
         """The only thread that may start processes. One that has exceeded its time limit may not."""
         self._lock = threading.Lock()
@@ -109,15 +111,7 @@ class Sandbox:
     def run_job(self, name: str, command: Sequence[str]) -> Any:
         """Run a command, and return the JSON in its last line of output; None if there is none."""
         with self._starting(), (self.directory / f"{name}.log").open("a") as log:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                env=self._environment,
-                start_new_session=True,
-            )
+            process, _ = start_child(command, stdout=PIPE, stderr=log, text=True, env=self._environment)
             self._processes.append(process)
         result: Any = None
         with suppress(ValueError):
@@ -132,7 +126,7 @@ class Sandbox:
         with self._lock:
             worker, self._worker = self._worker, None
             processes, self._processes = self._processes, []
-        kill(*processes)
+        kill_trees(*processes)
         if worker is not None and worker.is_alive():
             worker.join(_END_SECONDS)
         if worker is None or not worker.is_alive():  # closing a pipe waits for its reader
@@ -145,21 +139,6 @@ class Sandbox:
             if threading.current_thread() is not self._worker:
                 raise MeshinferError("this part of the self-test has ended")
             yield
-
-
-def kill(*processes: subprocess.Popen[str]) -> None:
-    """Kill processes and their descendants."""
-    alive = [process for process in processes if process.poll() is None]
-    for process in alive:
-        freeze(process)  # or it could start another process, or log the end of the others
-    for process in alive:
-        for each in children(process):
-            with suppress(psutil.Error):
-                each.kill()
-        process.kill()
-    for process in alive:
-        with suppress(subprocess.TimeoutExpired):  # stuck in a driver
-            process.wait(_END_SECONDS)
 
 
 @contextmanager

@@ -14,7 +14,6 @@ import hashlib
 import os
 import platform
 import shutil
-import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
@@ -31,6 +30,7 @@ import platformdirs
 from meshinfer.system.cpu import cpu_info
 from meshinfer.system.host import is_linux
 from meshinfer.system.nvidia import cuda_build
+from meshinfer.system.processes import module_command, run_tool
 
 HERE = Path(__file__).parent
 UNITS = ("products", "fast", "capture", "blas", "tasks")
@@ -208,11 +208,11 @@ def compile_library(compiler: str, target: Target, output: Path) -> None:
 
     def run(*arguments: str) -> None:
         try:
-            done = subprocess.run([compiler, *arguments], capture_output=True, timeout=COMPILE_SECONDS, check=False)
-        except subprocess.TimeoutExpired as error:
+            done = run_tool([compiler, *arguments], COMPILE_SECONDS)
+        except TimeoutError as error:
             raise CannotBuild(f"{compiler} did not finish within {COMPILE_SECONDS:.0f} s") from error
         if done.returncode != 0:
-            lines = done.stderr.decode(errors="replace").strip().splitlines() or ["without a message"]
+            lines = done.stderr.strip().splitlines() or ["without a message"]
             # Notes and warnings may come before the error.
             reason = next((line for line in lines if "error" in line), lines[-1])
             raise CannotBuild(f"{compiler} failed: {reason[:400]}")
@@ -257,14 +257,13 @@ def copy_for_wheel(directory: Path) -> None:
 
 def _check(library: Path) -> str:
     """Why the library cannot be used here; empty if it can."""
-    command = [sys.executable, "-P", "-m", "meshinfer.engine.mlx.cpu.check", str(library)]
     try:
-        done = subprocess.run(command, capture_output=True, timeout=120, check=False)
-    except subprocess.TimeoutExpired:
+        done = run_tool(module_command("meshinfer.engine.mlx.cpu.check", str(library)), 120)
+    except TimeoutError:
         return "its check did not finish"
     if done.returncode == 0:
         return ""
-    told = done.stderr.decode(errors="replace").strip()
+    told = done.stderr.strip()
     return told.splitlines()[-1][:300] if told else f"its check ended with code {done.returncode}"
 
 
