@@ -17,13 +17,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, get_args
 
-import platformdirs
-
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from meshinfer_testing.real_agents.agent_group import MODEL
-from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, pulled, split, wait_until
-from scripts.bench.tensor import shown
+from scripts.bench import assets
+from scripts.bench.prediction import CONTEXT, ONE, Client, chosen, machine, split, wait_until
+from scripts.bench.tables import spread
 from scripts.bench.wires import Cable, machines
 
 PATIENCE = 60.0
@@ -38,13 +37,13 @@ def main() -> None:
     parser.add_argument("--prompt", type=int, default=512, help="tokens")
     parser.add_argument("--answer", type=int, default=32, help="tokens")
     options = parser.parse_args()
-    store = pulled(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
+    assets.pulled()
     environment = {**os.environ, JOIN_CODE_VARIABLE: new_join_code().reveal()}
     with ExitStack() as stack:
         homes = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         spaces = stack.enter_context(machines(ONE, {ONE: Cable(options.rate, burst="1600b")}))
         clients = [
-            Client(stack.enter_context(machine(name, space, homes, store, environment)), space)
+            Client(stack.enter_context(machine(name, space, homes, assets.STORE, environment)), space)
             for name, space in spaces.items()
         ]
         client = clients[0]
@@ -56,7 +55,7 @@ def main() -> None:
     print("| activations | first token after | tokens/s |\n|---|---|---|")
     for encoding, figures in measured.items():
         firsts, rates = zip(*figures, strict=True)
-        print(f"| {encoding} | {shown(firsts)} s | {shown(rates)} |")
+        print(f"| {encoding} | {spread(firsts)} s | {spread(rates)} |")
 
 
 def run(client: Client, encoding: str, prompt: int, answer: int) -> list[tuple[float, float]]:

@@ -27,12 +27,12 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import platformdirs
 
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from scripts.bench import assets
 from scripts.bench.large_model import MODEL as LARGE
 from scripts.bench.large_model import make_in_process
 from scripts.bench.wires import Cable, compile_kernels, enter, machines
@@ -109,7 +109,7 @@ def main() -> None:
     given = parser.parse_args()
     compile_kernels()
     model = make_in_process(given.directory, layers=6)
-    small = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
+    small = assets.STORE
     pull(SMALL, ModelStore(small), lambda _: None)
     with tempfile.TemporaryDirectory(dir=given.directory) as homes, ExitStack() as stack:
         for name in PAIR:

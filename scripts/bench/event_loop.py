@@ -8,7 +8,7 @@ answer. On a busy machine, the CPU time of the agent in the pauses tells more th
 tasks that ran in the longest pause, and `--stacks` what all threads did in pauses of more than 40 ms. That reads the stacks
 without Python's interpreter lock, which can crash the agent.
 
-Last line: the pauses in ms as JSON. docs/performance.md has the current figures.
+Last line: the pauses in ms as JSON.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import platformdirs
 import trio
 
 from meshinfer.models.pull import pull
@@ -39,6 +38,7 @@ from meshinfer.testing.agent_process import ending, start
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from meshinfer_testing.real_agents.loop_pauses import longest_pause, watching_loop
+from scripts.bench import assets
 from scripts.bench.event_loop_peer import PEER_CASES, Peer, peer_of
 
 MODEL = "smollm2-135m"
@@ -428,7 +428,7 @@ def main() -> None:
     given = parser.parse_args()
     watched = "steps " * given.steps + "stacks" * given.stacks
     environment = {**os.environ, JOIN_CODE_VARIABLE: new_join_code().reveal(), WATCHED_VARIABLE: watched}
-    store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
+    store = assets.STORE
     pull(MODEL, ModelStore(store), lambda _: None)
     with tempfile.TemporaryDirectory() as directory:
         home, log = given.home or Path(directory) / "home", Path(directory) / "pauses"

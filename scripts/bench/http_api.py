@@ -1,7 +1,7 @@
 """What the HTTP API itself costs: requests and events per second, latency, CPU time and memory, at 1, 64 and 512 clients.
 
-    python scripts/bench/http_api.py [--clients 1,64,512] [--seconds 5] [--rate 5]
-    python scripts/bench/http_api.py --url http://127.0.0.1:8080 --pid 123 --model MODEL        # another server
+    python -m scripts.bench.http_api [--clients 1,64,512] [--seconds 5] [--rate 5]
+    python -m scripts.bench.http_api --url http://127.0.0.1:8080 --pid 123 --model MODEL        # another server
 
 The API runs in a process of its own, on a scripted engine that has an answer at once. The clients share this process and keep
 their connections.
@@ -12,7 +12,7 @@ their connections.
   own server, because only its engine is scripted.
 - *memory*: growth of the server's resident memory since the first answer, per open stream.
 
-Last line: the result as JSON. docs/performance.md has the current figures.
+Last line: the result as JSON.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What an idle agent costs: CPU, memory, file descriptors, threads and network traffic, over some minutes.
 
-    python scripts/bench/idle.py [--seconds 60] [--nodes 3] [--seats 3]
+    python -m scripts.bench.idle [--seconds 60] [--nodes 3] [--seats 3]
 
 An idle agent still pings: one small call per pair of neighbours each half second, so that a lost node is noticed within one. It
 also announces itself every four seconds, and checks that its event loop runs. Each small message through a call, Yamux, Noise
@@ -11,26 +11,24 @@ four neighbours (3 ms, most of it in libp2p); a dozen timers. For n = 4 that is 
 four heartbeats a second.
 
 Memory is read after a warm-up and at the end. Its growth per hour means little if the run was shorter than ten minutes.
-
-Last line: the result as JSON. docs/performance.md has the current figures.
+The table has the median and the range of the agents; the growth of memory, descriptors and threads goes to stderr.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import shutil
 import subprocess
 import tempfile
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
-from meshinfer.models.pull import pull
-from meshinfer.models.store import ModelStore
-from tests.e2e.mesh import MODEL, local_mesh
+from scripts.bench import assets
+from scripts.bench.tables import header, note, row, spread
+from tests.e2e.mesh import local_mesh
 
 LAYERS = 30
 """Number of layers of the small model: a multiple of each --seats."""
@@ -130,14 +128,11 @@ def main() -> None:
     )
     chosen = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        store = Path(directory) / "store"
-        store.mkdir()
-        if chosen.seats:
-            pull(MODEL, ModelStore(store), lambda _: None)
+        assets.pulled()
         names = NAMES[: chosen.nodes]
-        with local_mesh(Path(directory), store, names) as here:
+        with local_mesh(Path(directory), assets.STORE, names) as here:
             pids = {name: here.agents[name].process.pid for name in names}
-            print(f"{chosen.nodes} agents: {pids}; warm-up {chosen.warm_up:g} s, then {chosen.seconds:g} s", flush=True)
+            note(f"{chosen.nodes} agents: {pids}; warm-up {chosen.warm_up:g} s, then {chosen.seconds:g} s")
             if chosen.seats:
                 here.place(names[0], chosen.seats, layers=dict.fromkeys(names[: chosen.seats], LAYERS // chosen.seats))
             time.sleep(chosen.warm_up)
@@ -149,24 +144,19 @@ def main() -> None:
                 if agent.process.poll() is not None:
                     raise SystemExit(f"{name} has ended:\n{agent.log()[-3000:]}")
             results = [compare(name, first[name], sample(pid)) for name, pid in pids.items()]
-    for result in results:
-        wire = "?" if result.wire_bytes_per_second is None else f"{result.wire_bytes_per_second:.0f}"
-        print(
-            f"{result.name:8} {result.cpu_percent_of_core:5.2f} % of a core, runners {result.runner_percent_of_core:.2f} %, {result.rss_mib:.0f} MiB "
-            f"({result.rss_mib_per_hour:+.1f} an hour), {result.file_descriptors} descriptors "
-            f"({result.file_descriptors_grown:+d}), {result.threads} threads ({result.threads_grown:+d}), "
-            f"{wire} bytes/s out"
+    note(f"the machine was {load:.0f} % busy")
+    for each in results:
+        note(
+            f"{each.name}: {each.rss_mib_per_hour:+.1f} MiB an hour, {each.file_descriptors} descriptors "
+            f"({each.file_descriptors_grown:+d}), {each.threads} threads ({each.threads_grown:+d})"
         )
-    print(
-        json.dumps(
-            {
-                "bench": "idle",
-                "seconds": chosen.seconds,
-                "nodes": chosen.nodes,
-                "machine_busy_percent": load,
-                "agents": [asdict(result) for result in results],
-            }
-        )
+    header(f"{chosen.nodes} idle agents", "agent, % of a core", "its runners, % of a core", "agent, MiB", "sent, KB/s")
+    row(
+        f"SmolLM2-135M on {chosen.seats} of them" if chosen.seats else "no model",
+        spread(each.cpu_percent_of_core for each in results),
+        spread(each.runner_percent_of_core for each in results),
+        spread((each.rss_mib for each in results), 0),
+        spread(each.wire_bytes_per_second / 1000 for each in results if each.wire_bytes_per_second is not None),
     )
 
 

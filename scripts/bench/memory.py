@@ -1,13 +1,16 @@
 """The memory that a seat is promised, and what its runner takes at most.
 
-    python -m scripts.bench.memory DIRECTORY [--only smollm2-135m] [--nodes 2]
+    python -m scripts.bench.memory [--only smollm2-135m] [--nodes 2] [--shapes 4x1024]
 
 Each model is loaded on one agent, or in equal parts on several, with several contexts and numbers of sessions. Then all
 sessions come at once, each with a prompt that fills its context but for a few tokens. Afterwards the same number of clients ask
 again and again. Their answers have different lengths and fill the context too, so sessions join and leave while others run.
 Then one request has a choice for each session: these grow together, and end together with full caches.
-At last one client asks alone: its prompts are read in the largest chunks, beside the kept caches of its earlier ones.
-Models with random weights are made and stored in DIRECTORY.
+At last one client asks alone: its prompts are prefilled in the largest chunks, while the prefix cache holds its earlier ones.
+
+*Arrays* are weights, KV cache and the activations of a prefill chunk, as promised and as the engine counted them
+(`peak_engine_bytes`). The whole promise adds the runner's overhead, and is compared with the peak of the process. With several
+sessions it includes a second copy of one layer's KV cache, which a stage needs only when sessions end in the same step.
 """
 
 from __future__ import annotations
@@ -25,11 +28,12 @@ import httpx
 from meshinfer.base.units import MIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from scripts.bench import assets
 from scripts.bench.large_model import make_in_process
+from scripts.bench.tables import header, row
 from tests.e2e.mesh import LocalMesh, local_mesh
 
-SHAPES = ((512, 1), (2048, 1), (1024, 4))
-"""Contexts and sessions."""
+DIRECTORY = assets.ASSETS / "memory"
 ANSWER_TOKENS = 16
 MORE_TOKENS = 48
 """By which the answers of the clients differ."""
@@ -42,20 +46,22 @@ PATIENCE_SECONDS = 900.0
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("directory", type=Path)
+    parser.add_argument("--shapes", nargs="+", default=["1x512", "1x2048", "4x1024"], help="sessions x context")
     parser.add_argument("--only", nargs="*", default=list(MODELS))
     parser.add_argument("--nodes", type=int, default=1)
     given = parser.parse_args()
-    given.directory.mkdir(parents=True, exist_ok=True)
-    print("| model | layers | reserved | arrays: promised | peak | in all: promised | peak | difference |")
-    print("|---|---|---|---|---|---|---|---|")
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    header(
+        "model", "layers", "reserved tokens", "arrays: promised, MiB", "peak", "process: promised, MiB", "peak", "error"
+    )
     for name in given.only:
-        with tempfile.TemporaryDirectory(dir=given.directory) as home:
+        with tempfile.TemporaryDirectory(dir=DIRECTORY) as home:
             store = ModelStore(Path(home, "models"))
-            pull(MODELS[name](given.directory), store, lambda _: None, f"bench/{name}")
+            pull(MODELS[name](DIRECTORY), store, lambda _: None, f"bench/{name}")
             names = [f"node{number}" for number in range(given.nodes)]
             with local_mesh(Path(home), store.root, names, "--memory", "8GiB") as mesh:
-                for context, sessions in SHAPES:
+                for shape in given.shapes:
+                    sessions, context = map(int, shape.split("x"))
                     _measure(mesh, name, context, sessions)
 
 
@@ -88,9 +94,15 @@ def _measure(mesh: LocalMesh, name: str, context: int, sessions: int) -> None:
     for seat, terms in zip(seats, plan["memory"], strict=True):
         promised, peak = seat["promised_bytes"], seat["peak_process_bytes"]
         arrays = promised - terms["overhead_bytes"], seat["peak_engine_bytes"]
-        shown = " | ".join(f"{count / MIB:.0f} MiB" for count in (*arrays, promised, peak))
-        reserved = f"{seat['start']} to {seat['end'] - 1} | {sessions} × {context} tokens"
-        print(f"| {name} | {reserved} | {shown} | {promised / peak - 1:+.1%} |", flush=True)
+        sizes = (round(count / MIB) for count in (*arrays, promised, peak))
+        held = f"{seat['start']} to {seat['end'] - 1}"
+        row(
+            name.replace(assets.SMALL, "SmolLM2-135M"),
+            held,
+            f"{sessions} × {context}",
+            *sizes,
+            f"{promised / peak - 1:+.1%}",
+        )
 
 
 def _ask_for_choices(url: str, model: str, context: int, choices: int) -> None:

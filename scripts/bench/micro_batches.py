@@ -1,16 +1,16 @@
-"""What several micro-batches in flight gain, and what a long prompt costs others: SmolLM2-135M over one to three stages.
+"""Continuous batching, micro-batches and chunked prefill: SmolLM2-135M over one to three stages.
 
     python -m scripts.bench.micro_batches --virtual
     python -m scripts.bench.micro_batches --sessions 6,12 --rounds 3
-    python -m scripts.bench.micro_batches --sessions 1,4 --only "one stage" --skip-prompt --model HuggingFaceTB/SmolLM2-135M-Instruct
+    python -m scripts.bench.micro_batches --sessions 1,4 --only one-stage --skip-prompt --model HuggingFaceTB/SmolLM2-135M-Instruct
 
 `--virtual` runs the scheduler in virtual time, with stages that take as long as measured ones. It needs one second, and no
 quiet machine. Otherwise:
 
-Runners are real processes with one thread each; two of them have a core each. Virtual cores often share a real one: "two
-independent stages", each with all layers and its own sessions, show how much two of them can do at all. Between the three stages a proxy delays
-everything by 20 ms. Tokens are not guessed. All placements are measured in turn; the table shows medians and the range. A quiet
-machine with two cores is assumed.
+Runners are real processes with one thread each; two of them have a core each. Virtual cores often share a real one: two
+independent stages, each with all layers and its own sessions, show the most that two of them can do. Between the three stages a
+proxy delays everything by 20 ms. Speculative decoding is off. The setups alternate; the table shows medians and the range. It also
+has the longest wait of the other sessions for a token while 2,000 tokens are prefilled. An idle machine with two cores is assumed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ import argparse
 import os
 import queue
 import socket
-import statistics
 import subprocess
 import sys
 import time
@@ -31,13 +30,11 @@ from itertools import chain, pairwise, product
 from pathlib import Path
 from typing import Any, cast
 
-import platformdirs
-
-from meshinfer.models.pull import pull
-from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ChannelOffer, ChannelRole
 from meshinfer.wire.records import OpenSession, Prefilled, RunnerRecord, Token
 from meshinfer.wire.runner_control import StepsInFlight
+from scripts.bench import assets
+from scripts.bench.tables import header, row, spread
 from tests.pipeline.pipeline_kit import OriginUnderTest, PipelineUnderTest, session
 from tests.pipeline.timed_pipeline import LARGE_MODEL, SMALL_MODEL, longest_wait, tokens_per_second
 
@@ -58,12 +55,12 @@ class Setup:
 
 
 SETUPS = {
-    "one stage": Setup(()),
-    "two independent stages": Setup((), copies=2),
-    "two stages, one micro-batch": Setup((19,), StepsInFlight(1, 2)),
-    "two stages": Setup((19,)),
-    "three stages with 20 ms, one micro-batch": Setup((13, 25), StepsInFlight(1, 3), 0.02, has_cores=False),
-    "three stages with 20 ms": Setup((13, 25), StepsInFlight(6, 3), 0.02, has_cores=False),
+    "one-stage": Setup(()),
+    "two-independent-stages": Setup((), copies=2),
+    "two-stages-one-micro-batch": Setup((19,), StepsInFlight(1, 2)),
+    "two-stages": Setup((19,)),
+    "three-stages-one-micro-batch": Setup((13, 25), StepsInFlight(1, 3), 0.02, has_cores=False),
+    "three-stages": Setup((13, 25), StepsInFlight(6, 3), 0.02, has_cores=False),
 }
 """The LM head has as many weights as eight layers, so the last stage gets fewer layers."""
 
@@ -138,7 +135,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sessions", default="6")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", nargs="*", default=[""], help="setups whose names contain one of these")
+    parser.add_argument("--only", nargs="*", default=list(SETUPS), choices=SETUPS)
     parser.add_argument("--model", default=MODEL, help=f"one of {LAYERS} layers")
     parser.add_argument("--skip-prompt", action="store_true", help="do not measure how long others wait for a prompt")
     parser.add_argument("--virtual", action="store_true")
@@ -147,17 +144,16 @@ def main() -> None:
         in_virtual_time()
         return
     os.environ["MESHINFER_THREADS"] = "1"
-    store = ModelStore(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
-    pull(options.model, store, lambda _: None)
-    model = store.path(options.model)
-    setups = {name: setup for name, setup in SETUPS.items() if any(part in name for part in options.only)}
+    model = assets.pulled(options.model)
+    setups = {name.replace("-", " "): SETUPS[name] for name in options.only}
     counts = [int(count) for count in options.sessions.split(",")]
     pipelines = {
         name: [Pipeline(model, setup, max(counts), first_core=copy) for copy in range(setup.copies)]
         for name, setup in setups.items()
     }
     try:
-        measure(pipelines, counts, options.rounds, reads_prompt=not options.skip_prompt)
+        title = "SmolLM2-135M" if options.model == MODEL else options.model
+        measure(title, pipelines, counts, options.rounds, reads_prompt=not options.skip_prompt)
     finally:
         for pipeline in chain.from_iterable(pipelines.values()):
             pipeline.close()
@@ -180,11 +176,13 @@ def in_virtual_time() -> None:
     print(f"| one chunk alone | {CHUNK_TOKENS * SMALL_MODEL.prompt_token_seconds:.2f} s |")
 
 
-def measure(pipelines: dict[str, list[Pipeline]], counts: Sequence[int], rounds: int, *, reads_prompt: bool) -> None:
+def measure(
+    title: str, pipelines: dict[str, list[Pipeline]], counts: Sequence[int], rounds: int, *, reads_prompt: bool
+) -> None:
     origins = {name: [cast("TimedOrigin", each.origin()) for each in copies] for name, copies in pipelines.items()}
     rows = list(product(counts, pipelines))
-    rates: dict[tuple[int, str], list[float]] = {row: [] for row in rows}
-    waits: dict[tuple[int, str], list[tuple[float, float]]] = {row: [] for row in rows}
+    rates: dict[tuple[int, str], list[float]] = {case: [] for case in rows}
+    waits: dict[tuple[int, str], list[tuple[float, float]]] = {case: [] for case in rows}
     for number in range(rounds + 1):
         for sessions, name in rows:
             copies = origins[name]
@@ -194,12 +192,18 @@ def measure(pipelines: dict[str, list[Pipeline]], counts: Sequence[int], rounds:
                 rates[sessions, name].append(rate)
                 if reads_prompt and len(copies) == 1 and sessions > 1:
                     waits[sessions, name].append(wait_for_prompt(copies[0], sessions))
-    print("| sessions | | tokens/s | of the first row, by round | longest wait during a prompt | one chunk |")
-    print("|---|---|---|---|---|---|")
-    for row in rows:
-        ratios = [rate / first for rate, first in zip(rates[row], rates[rows[0]], strict=True)]
-        wait, chunk = (f"{_range(times, 2)} s" for times in zip(*waits[row], strict=True)) if waits[row] else ("", "")
-        print(f"| {row[0]} | {row[1]} | {_range(rates[row], 1)} | {_range(ratios, 2)} | {wait} | {chunk} |", flush=True)
+    during_prefill = ("longest wait during a prefill, s", "one chunk alone, s") if reads_prompt else ()
+    header(
+        f"{title}, one core for each stage",
+        "sessions",
+        "decode of all sessions, tokens/s",
+        "relative to the first row",
+        *during_prefill,
+    )
+    for case in rows:
+        ratios = [rate / first for rate, first in zip(rates[case], rates[rows[0]], strict=True)]
+        waited = (spread((times[column] for times in waits[case]), 2) for column in range(len(during_prefill)))
+        row(case[1], case[0], spread(rates[case]), "1" if case == rows[0] else spread(ratios, 2), *waited)
 
 
 def together(origin: TimedOrigin, sessions: int) -> float:
@@ -228,11 +232,6 @@ def wait_for_prompt(origin: TimedOrigin, sessions: int) -> tuple[float, float]:
         origin.cancel(record)
     gaps = [b - a for record in others for a, b in pairwise(origin.times(record, Token)) if b > began and a < ended]
     return max(gaps), chunk_seconds
-
-
-def _range(values: Sequence[float], digits: int) -> str:
-    low, middle, high = min(values), statistics.median(values), max(values)
-    return f"{middle:.{digits}f} ({low:.{digits}f} to {high:.{digits}f})"
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ the last conversations are kept, so that what is shown stays the same.
 CPU time is that of the agent between answers. Pieces in which this program was suspended do not count. The second agent has no
 page, for comparison. The browser's figures are read after a garbage collection, always in the same panel.
 
-Last line: the samples as JSON. docs/performance.md has the current figures.
+Last line: the samples as JSON.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ predictions for a set of agents are made before the first of its cases:
                beta is plain or slow (`tc tbf`), that from alpha to gamma is long (a delay). 2 stages over each of them, and 3
 
 TTFT is the time to the first token of a prompt that no cache has. TPOT is the mean time between the tokens after it. The table
-shows medians, and the range of the runs as a share of the median. Prompts and answers have the predicted lengths.
+shows medians and the range. Prompts and answers have the predicted lengths.
 
 Each measurement is compared with two predictions. The agents' own uses the speeds that they measured at their first start, as
 in any mesh. But the speed of a shared machine changes within a minute. So the same probe also runs before each answer, and the
@@ -20,19 +20,15 @@ With each set of cables, the planner also chooses between beta and gamma for the
 with both measurements. At last it places the model without any constraint, and the output has the nodes that it leaves out, with
 its reasons.
 
-The prediction does not know what else this machine does. So each case has the load of the last minute: one runner and the client
-alone make 1.0 to 1.3.
-
-Last line: the result as JSON.
+The prediction does not know what else this machine does. So the load of the last minute is reported for each case: one runner
+and the client alone make 1.0 to 1.3.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
 import json
 import os
-import platform
 import shutil
 import statistics
 import sys
@@ -41,16 +37,14 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import platformdirs
 import trio
 
 from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.base.ids import ModelId
-from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import predict_placement
@@ -66,6 +60,8 @@ from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from scripts.bench import assets
+from scripts.bench.tables import header, note, row, spread
 from scripts.bench.wires import Cable, enter, machines
 from tests.e2e.mesh import HTTP, MODEL, local_mesh
 
@@ -104,14 +100,20 @@ class Case:
     is_measured: bool
     predicted_ttft: float
     """This and `predicted_rate`: from the probes between the runs."""
-    measured_ttft: float
-    ttft_spread: float
+    ttfts: Sequence[float]
     predicted_rate: float
-    measured_rate: float
-    rate_spread: float
+    rates: Sequence[float]
     output_tokens: int
     agents_ttft: float
     agents_rate: float
+
+    @property
+    def measured_ttft(self) -> float:
+        return statistics.median(self.ttfts)
+
+    @property
+    def measured_rate(self) -> float:
+        return statistics.median(self.rates)
 
     @property
     def ttft_error(self) -> float:
@@ -125,10 +127,6 @@ class Case:
     def request_seconds(self) -> float:
         """Measured time of a whole answer."""
         return self.measured_ttft + (self.output_tokens - 1) / self.measured_rate
-
-
-def spread(values: Sequence[float]) -> float:
-    return (max(values) - min(values)) / statistics.median(values)
 
 
 # --- the client ---------------------------------------------------------------------------------------
@@ -171,7 +169,7 @@ def wait_until(is_so: Callable[[], bool], seconds: float, what: str) -> bool:
     begun = time.monotonic()
     while not is_so():
         if time.monotonic() - begun > seconds:
-            print(f"  not after {seconds:.0f} s: {what}", flush=True)
+            note(f"  not after {seconds:.0f} s: {what}")
             return False
         time.sleep(1.0)
     return True
@@ -286,11 +284,9 @@ def case(name: str, client: Client, best: Any, measure: Measure) -> Case:
         load=round(load, 2),
         is_measured=told["is_measured"],
         predicted_ttft=statistics.median(each.ttft_seconds for each in predictions),
-        measured_ttft=statistics.median(ttfts),
-        ttft_spread=spread(ttfts),
+        ttfts=ttfts,
         predicted_rate=statistics.median(1 / each.tpot_seconds for each in predictions),
-        measured_rate=statistics.median(rates),
-        rate_spread=spread(rates),
+        rates=rates,
         output_tokens=measure.output_tokens,
         agents_ttft=told["ttft_seconds"],
         agents_rate=told["tokens_per_second_alone"],
@@ -302,7 +298,7 @@ def split(names: Sequence[str], layers: int = 30) -> dict[str, int]:
     return {name: layers // len(names) + (index < layers % len(names)) for index, name in enumerate(names)}
 
 
-def on_loopback(store: Path, measure: Measure) -> Iterator[Case]:
+def on_loopback(store: Path, stages: Sequence[int], measure: Measure) -> Iterator[Case]:
     with (
         tempfile.TemporaryDirectory() as homes,
         local_mesh(Path(homes), store, NAMES[:1], "--memory", "700MiB") as here,
@@ -315,10 +311,10 @@ def on_loopback(store: Path, measure: Measure) -> Iterator[Case]:
         wait_until(lambda: all_measured(client, len(NAMES)), MEASURED_SECONDS, "machines and links are measured")
         wait_calm(client)
         told = preview(client, {}, measure)
-        print(f"  without constraints: {chosen(told)['reason']}")
+        note(f"  without constraints: {chosen(told)['reason']}")
         for declined in told["declined"]:
-            print(f"  declined: {declined['explanation']}", flush=True)
-        for best in [chosen(preview(client, split(NAMES[:count]), measure)) for count in (1, 2, 3)]:
+            note(f"  declined: {declined['explanation']}")
+        for best in [chosen(preview(client, split(NAMES[:count]), measure)) for count in stages]:
             yield case("loopback", client, best, measure)
 
 
@@ -356,11 +352,11 @@ def with_these_cables(cables: dict[tuple[str, str], Cable], client: Client, meas
     seconds = {", ".join(sorted(nodes)): round(told.request_seconds, 2) for nodes, told in by_nodes.items()}
     quickest = min(by_nodes, key=lambda nodes: by_nodes[nodes].request_seconds)
     lost = by_nodes[frozenset(picked)].request_seconds / by_nodes[quickest].request_seconds - 1
-    print(
+    note(
         f"  alpha–beta {one}, alpha–gamma {other}; alpha has half of the layers; the planner puts the rest on {sorted(picked - {'alpha'})}"
     )
-    print(f"  ({best['reason']})")
-    print(f"  a whole answer took {seconds} s, so the choice loses {lost:.0%}", flush=True)
+    note(f"  ({best['reason']})")
+    note(f"  a whole answer took {seconds} s, so the choice loses {lost:.0%}")
 
 
 @contextmanager
@@ -376,24 +372,16 @@ def machine(name: str, space: str, homes: Path, store: Path, environment: dict[s
         yield running.url
 
 
-def pulled(root: Path) -> Path:
-    """A store with the model. If an older version has written its card, it is pulled again, because that lacks some fields."""
-    store = ModelStore(root)
-    info = store.info(ModelId(MODEL))
-    if info is not None and not info.card.weight_kind:
-        shutil.rmtree(root)
-    pull(MODEL, ModelStore(root), lambda _: None)
-    return root
-
-
-def row(case: Case) -> str:
-    """A row of the table."""
-    return (
-        f"| {case.name} | {len(case.nodes)}: {', '.join(case.nodes)} | {case.load:.1f} "
-        f"| {case.predicted_ttft:.2f} s | {case.measured_ttft:.2f} s ({case.ttft_spread:.0%}) "
-        f"| {case.ttft_error:+.0%} | {case.predicted_rate:.2f} | {case.measured_rate:.2f} ({case.rate_spread:.0%}) "
-        f"| {case.rate_error:+.0%} | {case.agents_ttft / case.measured_ttft - 1:+.0%}, {case.agents_rate / case.measured_rate - 1:+.0%} |"
-        + ("" if case.is_measured else " partly assumed")
+def report(case: Case) -> None:
+    """Print a row of the table."""
+    note(f"  {', '.join(case.nodes)}: load {case.load:.1f}")
+    row(
+        f"{case.name}, {len(case.nodes)} stage{'s' * (len(case.nodes) > 1)}{'' if case.is_measured else ', partly assumed'}",
+        spread(case.ttfts, 2),
+        f"{case.ttft_error:+.0%}",
+        spread(case.rates),
+        f"{case.rate_error:+.0%}",
+        f"{case.agents_ttft / case.measured_ttft - 1:+.0%}, {case.agents_rate / case.measured_rate - 1:+.0%}",
     )
 
 
@@ -401,46 +389,35 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="*", default=["loopback", "cables"], choices=["loopback", "cables"])
     parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--stages", default="1,2,3", help="on loopback")
     parser.add_argument("--cables", type=int, default=len(CABLES), help="number of sets of cables")
     parser.add_argument("--prompt", type=int, default=256)
     parser.add_argument("--tokens", type=int, default=128)
     options = parser.parse_args()
-    store = pulled(platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models")
+    assets.pulled()
+    store = assets.STORE
     info = ModelStore(store).info(ModelId(MODEL))
     assert info is not None
     measure = Measure(options.runs, options.prompt, options.tokens, info.card)
 
-    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("meshinfer", "mlx", "mlx-lm"))
-    print((__doc__ or "").split("\n\n")[0], "\n")
-    print(f"{platform.machine()}, {os.cpu_count()} cores; Python {platform.python_version()}, {versions}; {MODEL}, "
-          f"{measure.prompt_tokens} tokens of prompt, {measure.output_tokens} of answer, {measure.runs} runs\n")  # fmt: skip
-    print("| cables | stages | load | TTFT predicted | measured (spread) | error | tokens/s predicted | measured (spread) "
-          "| error | the agents' errors |\n|---|---|---|---|---|---|---|---|---|---|", flush=True)  # fmt: skip
-    cases: list[Case] = []
+    title = f"SmolLM2-135M, prompt of {measure.prompt_tokens} tokens"
+    header(title, "first token, s", "error", "decode, tokens/s", "error", "errors with the probe at start-up")
+    stages = [int(count) for count in options.stages.split(",")]
+    has_failed = False
     with tempfile.TemporaryDirectory() as homes:
-        sources = [on_loopback(store, measure)] if "loopback" in options.only else []
+        sources = [on_loopback(store, stages, measure)] if "loopback" in options.only else []
         if "cables" in options.only and os.geteuid() == 0 and shutil.which("tc"):
             code = new_join_code().reveal()
             sources += [on_cables(store, Path(homes), code, cables, measure) for cables in CABLES[: options.cables]]
         for source in sources:
             try:
                 for each in source:
-                    cases.append(each)
-                    print(row(each), flush=True)
+                    report(each)
             except RuntimeError as error:  # the other cases can still run
-                print(f"  ended early: {error}", flush=True)
-    if not cases:
-        sys.exit("no case came to its end")
-    errors = {
-        "TTFT": [abs(each.ttft_error) for each in cases],
-        "tokens/s": [abs(each.rate_error) for each in cases],
-    }
-    errors["both"] = errors["TTFT"] + errors["tokens/s"]
-    told = {name: {"median": statistics.median(values), "worst": max(values)} for name, values in errors.items()}
-    print(
-        "\n" + "; ".join(f"{n}: median error {t['median']:.1%}, worst {t['worst']:.0%}" for n, t in told.items()) + "\n"
-    )
-    print(json.dumps({"errors": told, "cases": [asdict(c) for c in cases]}))
+                note(f"  ended early: {error}")
+                has_failed = True
+    if has_failed:
+        sys.exit(1)
 
 
 if __name__ == "__main__":

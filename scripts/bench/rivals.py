@@ -1,12 +1,10 @@
 # ruff: noqa: PLC0415 - mlx-lm is imported in its own processes
-"""One answer over several processes: our stages, llama.cpp with two RPC servers, and mlx-lm's distributed run.
+"""One response over several processes: our stages, llama.cpp with two RPC servers, and mlx-lm's pipeline parallelism.
 
-    .venv/bin/python -m scripts.bench.rivals --llama DIRECTORY --rounds 3
+    python -m scripts.bench.rivals [--rounds 3]
 
-DIRECTORY contains `llama-bench` and `ggml-rpc-server`, built with GGML_RPC=ON for this processor; without AVX they take four
-times as long. All have the same 4-bit weights of SmolLM2-135M and the same prompt, choose the likeliest token, and run on
-this machine with one thread in each process. They take turns; the table shows medians and the range. Without `--llama`, only
-the others run. A quiet machine is assumed.
+All have the same 4-bit weights of SmolLM2-135M and a prompt of the same length, decode greedily, and run on this machine with one
+thread in each process. They alternate; the table shows medians and the range. An idle machine is assumed.
 
 - llama.cpp has half of the layers on each RPC server.
 - mlx-lm runs on a ring of two processes, started by `mlx.launch`, with our CPU kernels: its own operations are ten times
@@ -20,7 +18,6 @@ import contextlib
 import json
 import os
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -31,7 +28,11 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-ROOT = Path(__file__).resolve().parents[2]
+from scripts.bench import assets
+from scripts.bench.assets import ROOT
+from scripts.bench.cpu import DIRECTORY, prepare
+from scripts.bench.tables import header, row, spread
+
 LAYERS, PROMPT_TOKENS, ANSWER_TOKENS = 30, 128, 32
 START_SECONDS = 60.0
 Times = list[float]
@@ -40,9 +41,9 @@ Times = list[float]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--llama", metavar="DIRECTORY", type=Path)
+    parser.add_argument("--llama", metavar="DIRECTORY", type=Path, help="with another build, made with GGML_RPC=ON")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--directory", type=Path, default=Path("/tmp/meshinfer-bench-cpu"))
+    parser.add_argument("--directory", type=Path, default=DIRECTORY)
     parser.add_argument("--child", nargs=3, metavar=("MODEL", "PROMPT", "RESULT"), help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.child:
@@ -50,42 +51,34 @@ def main() -> None:
         run_rank(Path(model), json.loads(prompt), Path(result))
         return
     os.environ["MESHINFER_THREADS"] = "1"
-    sys.path.insert(0, str(Path(__file__).parent))
-    from cpu import prepare
-
-    folder, gguf = prepare(options.directory, ["small"], None)["SmolLM2-135M"]
+    llama = options.llama or assets.llama_cpp("llama-bench", "ggml-rpc-server")
+    folder, gguf = prepare(options.directory, ["small"])["SmolLM2-135M"]
     text = (ROOT / "docs" / "failures.md").read_text(encoding="utf-8")
     prompt = Tokenizer.from_file(str(folder / "tokenizer.json")).encode(text).ids[:PROMPT_TOKENS]
     measured: dict[str, list[Times]] = {}
     with contextlib.ExitStack() as running:
         engines: dict[str, Callable[[Sequence[int]], Times]] = {
+            "meshinfer, one stage": running.enter_context(our_stages(folder, ())),
             "meshinfer, two stages": running.enter_context(our_stages(folder, (17,))),
             "meshinfer, three stages": running.enter_context(our_stages(folder, (11, 21))),
-            "mlx-lm, pipeline of two": lambda prompt: launched(as_qwen2(folder), prompt),
+            "mlx-lm on our kernels, two stages": lambda prompt: launched(as_qwen2(folder), prompt),
+            "llama.cpp, two RPC servers": running.enter_context(llama_cpp(llama, gguf)),
         }
-        if options.llama:
-            engines["llama.cpp, two RPC servers"] = running.enter_context(llama_cpp(options.llama, gguf))
-        for number in range(options.rounds + 1):
+        for name, answer in engines.items():
+            if name.startswith("meshinfer"):  # the others start anew for each response, and warm up by themselves
+                answer(prompt)
+        for _ in range(options.rounds):
             for name, answer in engines.items():
-                times = answer(prompt)
-                if number:  # the first round warms up
-                    measured.setdefault(name, []).append(times)
-    print("| | prompt, tokens/s | answer, tokens/s | answer, compared with two stages of ours |\n|---|---|---|---|")
-    ours = statistics.median(map(rate, measured["meshinfer, two stages"]))
+                measured.setdefault(name, []).append(answer(prompt))
+    header(
+        "SmolLM2-135M, one thread in each process", f"prefill of {PROMPT_TOKENS} tokens, tokens/s", "decode, tokens/s"
+    )
     for name, runs in measured.items():
-        ratio = statistics.median(map(rate, runs)) / ours
-        print(
-            f"| {name} | {shown([PROMPT_TOKENS / each[0] for each in runs])} | {shown(map(rate, runs))} | {ratio:.2f}× |"
-        )
+        row(name, spread(PROMPT_TOKENS / times[0] for times in runs), spread(map(rate, runs)))
 
 
 def rate(times: Times) -> float:
     return (len(times) - 1) / (times[-1] - times[0])
-
-
-def shown(values: Any) -> str:
-    found = sorted(values)
-    return f"{statistics.median(found):.1f} ({found[0]:.1f} to {found[-1]:.1f})"
 
 
 @contextlib.contextmanager
@@ -165,10 +158,8 @@ def as_qwen2(folder: Path) -> Path:
     """The same model as a Qwen 2."""
     target = folder.with_name(f"{folder.name}-as-qwen2")
     if not target.exists():
-        command = f"import sys; sys.path.insert(0, {str(ROOT)!r}); from scripts.bench import rivals; "
-        subprocess.run(
-            [sys.executable, "-c", f"{command}rivals.write_qwen2({str(folder)!r}, {str(target)!r})"], check=True
-        )
+        write = f"from scripts.bench import rivals; rivals.write_qwen2({str(folder)!r}, {str(target)!r})"
+        assets.run(sys.executable, "-c", write)
     return target
 
 

@@ -6,6 +6,7 @@ With each link, the planner first says which placement it would choose and how f
 node, and a tensor group over direct channels and over MLX's ring. The agents, their runners and the links between them are
 real. The agents' homes stay in `--directory`, with the speeds that they have measured. A quiet machine with two cores is assumed:
 each agent is bound to one of them. With one delay and one round, a call takes less than three minutes.
+Each all-reduce waits for the slower core, and an idle virtual core takes some tenths of a millisecond to wake up.
 """
 
 from __future__ import annotations
@@ -13,27 +14,22 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-import shutil
 import statistics
-import subprocess
 import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import platformdirs
-
-from meshinfer.base.ids import ModelId
-from meshinfer.models.pull import pull
-from meshinfer.models.store import ModelStore
 from meshinfer.testing import agent_process
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
+from scripts.bench import assets
 from scripts.bench.prediction import SETTLE_SECONDS, Client, wait_until
+from scripts.bench.tables import spread
 from scripts.bench.wires import Cable, Pair, compile_kernels, machines
 
-MODEL = "bench/large"
-DIRECTORY = Path("/tmp/meshinfer-bench-tensor")
+MODEL = assets.LARGE
+DIRECTORY = assets.ASSETS / "tensor"
 NAMES = ("alpha", "beta")
 PROMPT_TOKENS, ANSWER_TOKENS = 64, 32
 CONTEXT = 512
@@ -55,7 +51,9 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, default=DIRECTORY)
     parser.add_argument("--prepare", action="store_true", help="only make the model")
     options = parser.parse_args()
-    prepare(options.directory)
+    options.directory.mkdir(parents=True, exist_ok=True)
+    compile_kernels()
+    assets.large()
     if options.prepare:
         return
     print(
@@ -65,23 +63,6 @@ def main() -> None:
     )
     for rtt in options.rtt_ms:
         measure(options.directory, rtt / 1000, options.rounds, options.settle)
-
-
-def prepare(directory: Path) -> None:
-    """Make the model, with the tokenizer of the small one."""
-    directory.mkdir(exist_ok=True)
-    compile_kernels()
-    if ModelStore(directory / "store").info(ModelId(MODEL)):
-        return
-    small = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
-    pull("smollm2-135m", ModelStore(small), lambda _: None)
-    making = (
-        f"from scripts.bench import cpu; cpu.SHAPE['vocab_size'] = 49152; cpu.make_folder({str(directory / 'large')!r})"
-    )
-    subprocess.run([sys.executable, "-c", making], check=True)
-    for name in ("tokenizer.json", "tokenizer_config.json"):
-        shutil.copy(small / "smollm2-135m" / name, directory / "large" / name)
-    pull(str(directory / "large"), ModelStore(directory / "store"), lambda _: None, MODEL)
 
 
 def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: float) -> None:
@@ -94,7 +75,7 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
             home.mkdir(exist_ok=True)
             (home / "speed.json").unlink(missing_ok=True)  # a shared machine has another speed in each run
             if not (home / "models").exists():
-                (home / "models").symlink_to(directory / "store")
+                (home / "models").symlink_to(assets.STORE)
             prefix = ("ip", "netns", "exec", space, "taskset", "-c", str(core))
             more = ("--name", name, "--memory", "3GiB", "--context", str(CONTEXT), "--concurrency", "1", "--trust-lan")
             running = agent_process.start(home, *more, prefix=prefix, environment=environment)
@@ -121,9 +102,9 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
             rates, firsts = zip(*figures, strict=True) if figures else ((), ())
             whole = tuple(first + (ANSWER_TOKENS - 1) / rate for rate, first in figures)  # what the planner minimises
             print(
-                f"| {link:.2f} ms | {KINDS[kind]} | {shown(rates)} "
-                f"| {prediction['tokens_per_second_alone']:.1f} | {shown(firsts)} s | {prediction['ttft_seconds']:.1f} s "
-                f"| {shown(whole)} s | {'chosen' if kind_of(plans[0]) == kind else ''} |",
+                f"| {link:.2f} ms | {KINDS[kind]} | {spread(rates)} "
+                f"| {prediction['tokens_per_second_alone']:.1f} | {spread(firsts)} s | {prediction['ttft_seconds']:.1f} s "
+                f"| {spread(whole)} s | {'chosen' if kind_of(plans[0]) == kind else ''} |",
                 flush=True,
             )
 
@@ -154,12 +135,6 @@ def run(client: Client, preview: Any) -> tuple[float, float]:
         times = client.ask("POST", "/bench/completions", body)["token_seconds"]
     client.ask("DELETE", path)
     return 1 / statistics.median(b - a for a, b in itertools.pairwise(times)), times[0]
-
-
-def shown(values: tuple[float, ...]) -> str:
-    if not values:
-        return "–"
-    return f"{statistics.median(values):.1f} ({min(values):.1f} to {max(values):.1f})"
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Writes a llama with almost nothing to compute, so that a server's own work can be measured (`http_api.py --url`).
 
-    python scripts/bench/tiny_llama.py DIRECTORY
+    python -m scripts.bench.tiny_llama DIRECTORY
     llama-server -m DIRECTORY/tiny.gguf --port 8080 -np 256 -c 131072 -t 1 --no-webui
     mlx_lm.server --model DIRECTORY --port 8080 --log-level ERROR
 

@@ -1,6 +1,6 @@
 """Measures how fast layers come from another node, compared with a plain copy over TLS.
 
-    python -m scripts.bench.files [--mib 1024] [--rounds 3] [--cable 1gbit]
+    python -m scripts.bench.transfers [--mib 1024] [--rounds 3] [--cable 1gbit]
 
 Both copy the same file from another process on loopback, or over a cable between two network namespaces whose rate `tc tbf`
 limits (needs root), over TLS 1.3 with the same kind of certificates, and write it to
@@ -13,7 +13,6 @@ import argparse
 import multiprocessing
 import socket
 import ssl
-import statistics
 import tempfile
 import time
 from collections.abc import Callable
@@ -36,6 +35,7 @@ from meshinfer.models.transfer.exchange import fetch_from_all
 from meshinfer.transport.certificates import client_context, make_certificate, server_context
 from meshinfer.transport.piece_channel import PieceServer
 from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+from scripts.bench.tables import header, row, spread
 from scripts.bench.wires import Cable, enter, machines
 
 MODEL = ModelId("bench/files")
@@ -79,8 +79,9 @@ def _compare(mib: int, rounds: int, sender: Place) -> None:
             target = Path(directory, f"here-{number}")
             speeds["plain copy over TLS"].append(_measure(_send_plainly, _copy_plainly, store, target, sender))
             speeds["layers, verified"].append(_measure(_send_pieces, _fetch_pieces, store, target, sender))
-        for what, found in speeds.items():
-            print(f"{what}: {statistics.median(found):.0f} MB/s ({min(found):.0f} to {max(found):.0f})")
+    link = "a cable" if sender.namespace else "loopback"
+    header(f"{mib} MiB of synthetic weights over {link}", *(f"{what}, MB/s" for what in speeds))
+    row("from one process to another", *(spread(found, 0) for found in speeds.values()))
 
 
 def _measure(

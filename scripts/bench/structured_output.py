@@ -1,12 +1,12 @@
 """What a grammar costs at the last stage: time to sample a token, and to prepare the grammar.
 
-    python scripts/bench/formats.py DIRECTORY [--tokens 200] [--layers-ms 20]
+    python -m scripts.bench.structured_output DIRECTORY [--tokens 200] [--layers-ms 20]
 
 The last stage and the process that follows grammars are real; the logits are random. Only the tokenizer of the model in
 DIRECTORY is used. Between two tokens this process waits as long as its layers would compute, since the allowed tokens are found
 meanwhile. Free and structured answers take turns.
 
-Last line: the result as JSON. docs/performance.md has the current figures.
+Last line: the result as JSON.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""What the caches of a conversation save: time to the first token of its next turn, split over two and three agents.
+"""What the prefix cache saves: time to the first token of a conversation's next turn, on two and three agents.
 
-    python -m scripts.bench.second_turn --rounds 5
+    python -m scripts.bench.prefix_cache [--rounds 3] [--failover]
 
 All agents are on this machine. In each round a new conversation begins with a long text. Its second turn repeats that text,
-as every chat client does, and adds a short question. Then an agent with a part of the model is killed, and the third turn
-comes after the repair. At last the model is loaded again, without caches, and answers the second turns once more: the
-texts must be equal.
+as every chat client does, and adds a short question. With `--failover`, an agent with a part of the model is then killed, and a
+third turn follows the repair. Finally the model is loaded again, with an empty cache, and the second turns are repeated. Their
+texts should be equal, unless two tokens nearly tie.
 """
 
 from __future__ import annotations
@@ -19,14 +19,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import platformdirs
-
-from meshinfer.models.pull import pull
-from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
 from meshinfer_testing.real_agents.machines import OneMachine
+from scripts.bench import assets
+from scripts.bench.tables import header, note, row, spread
 
 WORDS = [
     "river",
@@ -48,7 +46,7 @@ WORDS = [
 ]
 ANSWER_TOKENS = 24
 AFTER_REPAIR_SECONDS = 12.0
-"""From the repair to the next turn: 3 s in which interrupted answers go first, and the time to read the text again."""
+"""From the repair to the next turn: 3 s in which interrupted answers go first, and the time to recompute the KV cache."""
 
 
 @dataclass
@@ -79,30 +77,33 @@ def ask(agent: RunningAgent, messages: Sequence[dict[str, str]]) -> Turn:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--words", type=int, default=1500)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--words", type=int, default=600)
+    parser.add_argument("--failover", action="store_true")
     parser.add_argument("--stages", default="2,3")
     options = parser.parse_args()
     agents.CONTEXT_TOKENS, agents.CONCURRENCY = 4096, 2
-    store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets" / "models"
-    pull(MODEL, ModelStore(store), lambda _: None)
+    assets.pulled()
     counts = [int(count) for count in options.stages.split(",")]
-    with agent_group(OneMachine, store, max(counts) + 1, 1200 * 1024**2) as group:
+    header("SmolLM2-135M", "first token, s", "prompt tokens", "cache hits, tokens")
+    with agent_group(OneMachine, assets.STORE, max(counts) + options.failover, 1200 * 1024**2) as group:
         for stages in counts:
-            measure(group, stages, options.rounds, options.words)
+            measure(group, stages, options.rounds, options.words, fails=options.failover)
 
 
-def measure(group: AgentGroup[OneMachine], stages: int, rounds: int, words: int) -> None:
+def measure(group: AgentGroup[OneMachine], stages: int, rounds: int, words: int, *, fails: bool) -> None:
     origin = next(iter(group.live().values()))
     dice = random.Random(stages)
-    turns: dict[str, list[Turn]] = {"first turn": [], "second turn": [], "third turn, after a loss": []}
+    turns: dict[str, list[Turn]] = {"first turn": [], "second turn": []}
+    if fails:
+        turns["third turn, after a failover"] = []
     talks: list[list[dict[str, str]]] = []
     place(group, stages)
     ask(origin, [{"role": "user", "content": "Hello"}])
     for _ in range(rounds):
         talk = [{"role": "user", "content": f"Continue: {' '.join(dice.choices(WORDS, k=words))}"}]
         for name, of_name in turns.items():
-            if "loss" in name:
+            if "failover" in name:
                 lose_one(group)
             turn = ask(origin, talk)
             of_name.append(turn)
@@ -111,22 +112,18 @@ def measure(group: AgentGroup[OneMachine], stages: int, rounds: int, words: int)
                 talks.append(list(talk))
         group.restart()
         group.wait_settled()
-    print(f"\n| {stages} stages | first token after | prompt | cached |\n|---|---|---|---|")
     for name, each in turns.items():
-        times = sorted(turn.first_token_seconds for turn in each)
         tokens = [
             statistics.median(getattr(turn, what) for turn in each) for what in ("prompt_tokens", "cached_tokens")
         ]
-        print(
-            f"| {name} | {statistics.median(times):.2f} s ({times[0]:.2f} to {times[-1]:.2f}) | {tokens[0]:.0f} | {tokens[1]:.0f} |"
-        )
+        row(f"{stages} stages, {name}", spread((turn.first_token_seconds for turn in each), 2), *map(round, tokens))
     place(group, stages)
     equal = sum(ask(origin, talk).text == turn.text for talk, turn in zip(talks, turns["second turn"], strict=True))
-    print(f"{equal} of {rounds} second turns have the same text without caches", flush=True)
+    note(f"{equal} of {rounds} second turns have the same text without the prefix cache")
 
 
 def place(group: AgentGroup[OneMachine], stages: int) -> None:
-    """Place the model again on some agents, without the caches of earlier conversations."""
+    """Place the model again on some agents, with an empty prefix cache."""
     group.wait_settled()
     group.place(group.node_ids()[:stages])
 

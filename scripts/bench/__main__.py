@@ -1,0 +1,139 @@
+"""Measures the figures of docs/performance.md and prints them as Markdown tables.
+
+Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
+exit code is then 1. All sections together take about a quarter of an hour on two idle cores. The first run also downloads
+SmolLM2-135M and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib.metadata
+import os
+import platform
+import re
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+import psutil
+
+from scripts.bench.assets import LLAMA_CPP, ROOT
+from scripts.bench.tables import note
+
+PAGE = ROOT / "docs" / "performance.md"
+LOGS = ROOT / "build" / "benchmark"
+FAILED = "Not measured: this section failed."
+
+
+@dataclass(frozen=True)
+class Section:
+    command: str
+    """A module of this directory, and its arguments."""
+    quick: str = "--rounds 1"
+    """Arguments that `--quick` appends."""
+
+
+SECTIONS = {
+    "engine": Section("cpu --threads 2"),
+    "pipeline": Section("rivals"),
+    "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),
+    "prefix-cache": Section("prefix_cache --stages 2"),
+    "speculative-decoding": Section("speculative_decoding"),
+    "failover": Section("failover short"),
+    "failover-long": Section("failover long --rounds 2"),
+    "prediction": Section("prediction --only loopback --stages 1,3 --tokens 64", "--runs 1"),
+    "memory": Section("memory --only smollm2-135m --nodes 2 --shapes 1x2048 4x256", "--shapes 1x512"),
+    "planning": Section("planner --nodes 4 32 1000", "--repeats 1"),
+    "transfer": Section("transfers --mib 512"),
+    "idle": Section("idle --seats 3 --warm-up 40 --seconds 20", "--warm-up 5 --seconds 5"),
+    "first-answer": Section("first_answer --installed --rounds 1"),
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="./scripts/benchmark", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--only", action="append", choices=SECTIONS, metavar="SECTION", help=f"repeatable: {', '.join(SECTIONS)}"
+    )
+    parser.add_argument("--quick", action="store_true", help="one round of each section, to check that it works")
+    parser.add_argument(
+        "--write",
+        action="store_true",
+        help="replace the tables in docs/performance.md; its line with date, machine and commit only without --only",
+    )
+    given = parser.parse_args()
+    machine = describe_run(is_quick=given.quick)
+    print(machine, flush=True)
+    if given.write and not given.only:
+        write("machine", machine)
+    began, failed = time.monotonic(), list[str]()
+    for name in given.only or SECTIONS:
+        print(f"\n## {name}\n", flush=True)
+        table = measure(name, is_quick=given.quick)
+        print(table or FAILED, flush=True)
+        if not table:
+            failed.append(name)
+        if given.write:  # also after a failure: an old table must not stand under the new date
+            write(name, table or FAILED)
+    note(f"\nFinished in {(time.monotonic() - began) / 60:.1f} min.")
+    if failed:
+        note(f"Failed: {', '.join(failed)}. Repeat with: ./scripts/benchmark --only {' --only '.join(failed)}")
+    return 1 if failed else 0
+
+
+def measure(name: str, *, is_quick: bool) -> str:
+    """Run a section and return its table, or an empty string if it fails."""
+    arguments = f"scripts.bench.{SECTIONS[name].command} {SECTIONS[name].quick if is_quick else ''}".split()
+    note(f"python -m {' '.join(arguments)}")
+    LOGS.mkdir(parents=True, exist_ok=True)
+    table, log, began = LOGS / f"{name}.md", LOGS / f"{name}.log", time.monotonic()
+    with table.open("wb") as stdout, log.open("wb") as stderr:
+        done = subprocess.run([sys.executable, "-m", *arguments], cwd=ROOT, stdout=stdout, stderr=stderr, check=False)
+    if done.returncode:
+        end = log.read_text(encoding="utf-8", errors="replace").splitlines()[-15:]
+        note("\n".join((f"Exit code {done.returncode}. The end of {log}:", *end, "")))
+        return ""
+    note(f"{time.monotonic() - began:.0f} s\n")
+    return table.read_text(encoding="utf-8").strip()
+
+
+def describe_run(*, is_quick: bool) -> str:
+    """Date, commit, hardware and versions."""
+    git = ("git", "describe", "--always", "--exclude=*", "--dirty= with local changes")
+    commit = subprocess.run(git, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip() or "unknown"
+    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("mlx", "mlx-lm"))
+    return (
+        f"Measured on {datetime.now(UTC):%Y-%m-%d}{' with `--quick`' if is_quick else ''} at commit {commit}: "
+        f"{psutil.cpu_count()} cores of {processor()}, {psutil.virtual_memory().total / 2**30:.0f} GiB, "
+        f"load {os.getloadavg()[0]:.1f} at the start.\n{platform.system()}, Python {platform.python_version()}, {versions}, "
+        f"llama.cpp of llama-cpp-python {LLAMA_CPP}."
+    )
+
+
+def processor() -> str:
+    """The processor's name and, on x86, its widest vector instructions."""
+    file = Path("/proc/cpuinfo")
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    name = re.search(r"^model name\s*: (.+)$", text, re.MULTILINE)
+    vectors = " (AVX-512)" if " avx512f " in text else " (AVX2)" if " avx2 " in text else ""
+    return (name[1] if name else platform.machine()) + vectors
+
+
+def write(name: str, text: str) -> None:
+    """Replace what stands between a section's markers in the page."""
+    start, end = f"<!-- benchmark: {name} -->\n", "<!-- end -->\n"
+    before, _, rest = PAGE.read_text(encoding="utf-8").partition(start)
+    old, found, after = rest.partition(end)
+    if not found or "<!-- benchmark:" in old:
+        sys.exit(f"{PAGE} has no place for {name}. Add the lines {start.strip()} and {end.strip()}.")
+    PAGE.write_text(f"{before}{start}{text}\n{end}{after}", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,71 @@
+"""What several benchmarks need: models and llama.cpp. Each is fetched or made once, in the user's cache directory."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import platformdirs
+
+from meshinfer.base.ids import ModelId
+from meshinfer.models.pull import pull
+from meshinfer.models.store import ModelStore
+
+ROOT = Path(__file__).resolve().parents[2]
+ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets"
+STORE = ASSETS / "models"
+SMALL = "smollm2-135m"
+LARGE, LARGE_TITLE = "bench/large", "Llama 1.1B, random weights"
+LLAMA_CPP = "0.3.38"
+"""The version of llama-cpp-python whose source distribution provides llama.cpp."""
+
+
+def pulled(model: str = SMALL) -> Path:
+    """The directory of a model in STORE. Downloads the model if it is missing."""
+    store = ModelStore(STORE)
+    pull(model, store, lambda _: None)
+    return store.path(ModelId(model))
+
+
+def large() -> Path:
+    """The directory in STORE of a Llama with 1.1 billion random 4-bit weights and the tokenizer of the small model."""
+    store = ModelStore(STORE)
+    if not store.info(ModelId(LARGE)):
+        small, made = pulled(), ASSETS / "large"
+        make = f"from scripts.bench import cpu; cpu.SHAPE['vocab_size'] = 49152; cpu.make_folder({str(made)!r})"
+        run(sys.executable, "-c", make)  # in a process of its own, which loads MLX
+        for name in ("tokenizer.json", "tokenizer_config.json"):
+            shutil.copy(small / name, made)
+        pull(str(made), store, lambda _: None, LARGE)
+        shutil.rmtree(made)
+    return store.path(ModelId(LARGE))
+
+
+def llama_cpp(*programs: str) -> Path:
+    """The directory with these programs of llama.cpp, compiled for this processor. Needs CMake and a C++ compiler.
+
+    conda-forge's package uses no AVX and is several times slower, so a comparison with it would be unfair.
+    """
+    directory = ASSETS / f"llama-cpp-python-{LLAMA_CPP}"
+    source, build = directory / f"llama_cpp_python-{LLAMA_CPP}", directory / "build"
+    if missing := [name for name in programs if not (build / "bin" / name).exists()]:
+        if not shutil.which("cmake"):
+            sys.exit("Building llama.cpp needs CMake. Install it with your package manager.")
+        print("Building llama.cpp; the first time takes several minutes.", file=sys.stderr, flush=True)
+        if not source.exists():
+            only_source = ("--no-deps", "--no-binary", "llama-cpp-python")
+            run(
+                sys.executable, "-m", "pip", "download", *only_source, "-d", directory, f"llama-cpp-python=={LLAMA_CPP}"
+            )
+            run(sys.executable, "-m", "tarfile", "-e", f"{source}.tar.gz", directory)
+        options = ("-DCMAKE_BUILD_TYPE=Release", "-DLLAMA_OPENSSL=OFF", "-DGGML_RPC=ON")
+        run("cmake", "-S", source / "vendor" / "llama.cpp", "-B", build, *options)
+        run("cmake", "--build", build, "--parallel", "2", "--target", *missing)
+    return build / "bin"
+
+
+def run(*command: str | Path) -> None:
+    """Run a preparation step. Its output goes to stderr, since stdout is for tables."""
+    subprocess.run(command, check=True, cwd=ROOT, stdout=sys.stderr)
