@@ -8,6 +8,16 @@ A simulated pause consists of the protocol's own waits (none for a broken channe
 times to load layers and to read the prompt again. Real agents share the cores of this machine with their runners and this
 script, so their pauses are longer than those of separate laptops.
 
+Words in the names of faults:
+
+    first, middle, last      the nodes of the first, a middle and the last stage
+    origin, planner          the node that was asked; the node that places the model
+    bystander, replacement   a node without a seat; the node that takes over the lost seat
+    hang, freeze             the computing thread stands still; the whole process does
+    stop                     the node is suspended
+    deafen, mute, bridge     a node receives nothing, or sends nothing; two nodes cannot reach each other, but others reach both
+    connections, channels    connections between agents, between runners
+
 Exit code 0 only if every promise held in every run. The last line is JSON.
 """
 

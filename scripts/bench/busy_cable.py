@@ -6,7 +6,8 @@ Two machines (`scripts.bench.wires`) share the small model, so each token crosse
 some seconds, and then as long while one machine fetches a model of 1 GB from the other. A control message goes to the other agent and
 back; it shares its connection and event loop with gossip. A small packet that only shares the cable shows how much of the
 rest is due to queues in front of it. Each machine has half of the cores; the kernel's part of a transfer runs on any of them.
-The ratio of the two phases has a 95 % interval, which comes from resampling whole rounds.
+The ratio of the two phases has a 95 % interval, which comes from resampling whole rounds. The 99th percentile varies
+so much between rounds that a change of a few percent does not show.
 """
 
 from __future__ import annotations

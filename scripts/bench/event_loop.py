@@ -6,7 +6,9 @@ A real agent on loopback serves smollm2-135m; a task inside it measures the paus
 sent alone, and the status and the time of its answer are printed with the longest pause meanwhile. A refusal is a good
 answer. On a busy machine, the CPU time of the agent in the pauses tells more than their length. `--steps` shows the
 tasks that ran in the longest pause, and `--stacks` what all threads did in pauses of more than 40 ms. That reads the stacks
-without Python's interpreter lock, which can crash the agent.
+without the GIL, which can crash the agent.
+
+The goal is 50 ms. The hardest case is 512 streams that begin at once, which can slightly exceed it on a slow processor.
 
 Last line: the pauses in ms as JSON.
 """

@@ -18,6 +18,8 @@ Every node has every card, so a mesh ten times as large brings each node ten tim
 grow: links (16 in a full mesh, 8 wanted in a larger one), pings (one per link and half second), announcements without a change,
 and repairs of what was lost.
 
+Link probes have a limit per hour, of which the first minutes take more than their share.
+
 Bytes are payloads. A real ping has some 150 bytes more (Yamux, Noise, TCP; `idle.py` measures those), and real gossip arrives 2
 to 3 times, because the overlay's degree is 3. An announcement is checked once for all simulated agents, or a thousand of them
 would decode a million.

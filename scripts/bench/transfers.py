@@ -1,4 +1,4 @@
-"""Measures how fast layers come from another node, compared with a plain copy over TLS.
+"""How fast layers come from another node, compared with a plain copy over TLS.
 
     python -m scripts.bench.transfers [--mib 1024] [--rounds 3] [--cable 1gbit]
 
