@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from dataclasses import replace
 from typing import Any
@@ -18,6 +19,7 @@ from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
 
@@ -239,6 +241,21 @@ def test_a_load_comes_back_with_a_smaller_pool_if_memory_is_short() -> None:
         await cluster.nodes[0].serving.planner_client.loads.remember(Place(A, Workload(), Constraints()))
         (node,) = await restart_all(cluster)
         assert 0 < pools(node)[A] < Workload().pool_tokens
+
+    simulate(cluster_of(), scenario, 1)
+
+
+@pytest.mark.parametrize(("engine", "stored"), [("mlx", None), ("other", "other")])
+def test_a_remembered_load_names_its_engine_only_if_that_is_not_the_default(engine: str, stored: str | None) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        placement = Placement(A, "00", 4, "pipeline", DIRECT, 256, 1, (Seat(node.node_id, 0, 4),), engine=engine)
+        load = Place(A, Workload(), Constraints(), placement)
+        await node.serving.planner_client.loads.remember(load)
+        (entry,) = json.loads((node.home / FILE_NAME).read_text())
+        assert entry["placement"].get("engine") == stored
+        (node,) = await restart_all(cluster)
+        assert node.serving.planner_client.loads.options_for(A) == load
 
     simulate(cluster_of(), scenario, 1)
 

@@ -17,6 +17,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 import trio
@@ -28,6 +29,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
+from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.wire.messages import Deletion, Place
 
 log = logging.getLogger(__name__)
@@ -160,8 +162,16 @@ class RememberedLoads:
 
     async def _write(self) -> None:
         async with self._writing:
-            content = msgspec.json.format(msgspec.json.encode(list(self._loads.values())))
+            content = msgspec.json.format(msgspec.json.encode(list(map(_stored_form, self._loads.values()))))
             try:
                 await trio.to_thread.run_sync(write_atomically, self._path, content)
             except OSError as error:
                 log.warning("%s cannot be written, so a restart forgets the loaded models: %s", self._path, error)
+
+
+def _stored_form(ask: Place) -> dict[str, Any]:
+    """An entry of the file. The default engine is omitted, so that files keep the format that they had before engines."""
+    entry: dict[str, Any] = msgspec.to_builtins(ask)
+    if ask.placement is not None and ask.placement.engine == DEFAULT_ENGINE:
+        del entry["placement"]["engine"]
+    return entry
