@@ -29,6 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import fsum
 from typing import Annotated
 
@@ -237,13 +238,9 @@ def decode_time(model: ModelWork, stage: StageSpeed, batch: int, context: float)
     """One decode step of a stage, with embedding lookup in the first stage, and LM head and sampling in the last."""
     work = stage.work or model
 
-    def slowest_rank(layer: LayerWork) -> float:
-        return max(
-            layer_decode_seconds(layer, node, batch, context, stage.share(rank))
-            for rank, node in enumerate(stage.ranks)
-        )
-
-    compute = _over_layers(work, stage, slowest_rank)
+    compute = _over_layers(
+        work.layers[stage.start : stage.end], stage, partial(layer_decode_seconds, batch=batch, context=context)
+    )
     if stage.start == 0:
         compute += embedding_seconds(work, stage, batch)
     if stage.end == len(work.layers):
@@ -251,13 +248,13 @@ def decode_time(model: ModelWork, stage: StageSpeed, batch: int, context: float)
     return StageTime(compute, all_reduces_seconds(work, stage, batch), overhead_seconds(stage))
 
 
-def _over_layers(work: ModelWork, stage: StageSpeed, price: Callable[[LayerWork], float]) -> float:
-    """Sum of `price` over the layers of a stage. Equal layers share one object, so `price` is called once for them."""
-    prices: dict[int, float] = {}
-    for layer in work.layers[stage.start : stage.end]:
-        if id(layer) not in prices:
-            prices[id(layer)] = price(layer)
-    return fsum(prices[id(layer)] for layer in work.layers[stage.start : stage.end])
+def _over_layers(layers: Sequence[LayerWork], stage: StageSpeed, seconds: Callable[..., float]) -> float:
+    """Sum of `seconds` over `layers`, each on its slowest rank. Equal layers share one object, and are computed once."""
+    slowest = {
+        key: max(seconds(layer, node, share=stage.share(rank)) for rank, node in enumerate(stage.ranks))
+        for key, layer in {id(layer): layer for layer in layers}.items()
+    }
+    return fsum(slowest[id(layer)] for layer in layers)
 
 
 def prefill_time(model: ModelWork, stage: StageSpeed, chunk: int, context: float) -> StageTime:
@@ -267,13 +264,8 @@ def prefill_time(model: ModelWork, stage: StageSpeed, chunk: int, context: float
     does not compute them: no LM head, and of the model's last layer only keys and values, which take almost no time.
     """
     work = stage.work or model
-    compute = fsum(
-        max(
-            layer_prefill_seconds(work.layers[index], node, chunk, context, stage.share(rank))
-            for rank, node in enumerate(stage.ranks)
-        )
-        for index in range(stage.start, min(stage.end, len(work.layers) - 1))
-    )
+    layers = work.layers[stage.start : min(stage.end, len(work.layers) - 1)]
+    compute = _over_layers(layers, stage, partial(layer_prefill_seconds, chunk=chunk, context=context))
     if stage.start == 0:
         compute += embedding_seconds(work, stage, chunk)
     return StageTime(compute, all_reduces_seconds(work, stage, chunk), overhead_seconds(stage))

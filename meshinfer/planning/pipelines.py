@@ -9,12 +9,13 @@ from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.balanced_cuts import balanced_cuts
+from meshinfer.planning.cost import IN_FLIGHT
 from meshinfer.planning.fastest_cuts import with_headroom
 from meshinfer.planning.fewest_nodes import cycles
 from meshinfer.planning.measured import link_rates
 from meshinfer.planning.objective import picoseconds
 from meshinfer.planning.placement_check import plan_of
-from meshinfer.planning.placement_search import Pipeline, quickest, quickest_near
+from meshinfer.planning.placement_search import EXACT_NODES, Pipeline, quickest, quickest_near
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.stage_hosts import StageHost
@@ -45,24 +46,32 @@ def best_together(alone: Sequence[tuple[Problem, Plan]]) -> list[tuple[Problem, 
 
     `alone` are those that were found for a single micro-batch in flight. With several, all stages decode at the same time,
     so further nodes can help. The second search starts from the best of `alone`, with the number of micro-batches that it
-    would have.
+    would have. In a small mesh, a third one gives each session its own micro-batch, which hides the most transmission time
+    on slow links.
     """
     if not alone:
         return []
-    found = sorted(alone, key=lambda each: _objective_picoseconds(each[1]))
+    found = sorted(alone, key=_objective_picoseconds)
     problem, best = found[0]
     assert best.prediction is not None
-    micro_batches = max(2, best.prediction.micro_batches)
-    if micro_batches <= problem.workload.concurrency and len(problem.nodes) > 1:
+    index_of = {node.node_id: index for index, node in enumerate(problem.nodes)}
+    orders = [tuple(index_of[node_id] for node_id in each.placement.node_ids) for _, each in found]
+
+    def search(micro_batches: int, count: int, *, may_be_exact: bool) -> list[tuple[Problem, Plan]]:
         together = problem.with_in_flight(micro_batches)
-        index_of = {node.node_id: index for index, node in enumerate(problem.nodes)}
-        orders = [tuple(index_of[node_id] for node_id in each.placement.node_ids) for _, each in found]
-        pipelines = _ranked(together, quickest_near(together, orders)[:TOGETHER_PLANS])
-        found += [(together, plan_of(together, *each)) for each in pipelines]
+        pipelines = _ranked(together, quickest_near(together, orders, may_be_exact=may_be_exact)[:count])
+        return [(together, plan_of(together, *each)) for each in pipelines]
+
+    usual, most = max(2, best.prediction.micro_batches), min(problem.workload.concurrency, IN_FLIGHT)
+    if usual <= most and len(problem.nodes) > 1:
+        found += search(usual, TOGETHER_PLANS, may_be_exact=True)
+    if usual < most and 1 < len(problem.nodes) <= EXACT_NODES:
+        least = min(map(_objective_picoseconds, found))
+        found += [each for each in search(most, 1, may_be_exact=False) if _objective_picoseconds(each) < least]
     first: dict[str, tuple[Problem, Plan]] = {}
     for each in found:
         first.setdefault(each[1].placement.placement_id, each)
-    return sorted(first.values(), key=lambda each: _objective_picoseconds(each[1]))[:MAX_PLANS]
+    return sorted(first.values(), key=_objective_picoseconds)[:MAX_PLANS]
 
 
 def fewest_nodes_first(problem: Problem) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
@@ -135,6 +144,5 @@ def _largest_share(problem: Problem, pipeline: Pipeline) -> int:
     )
 
 
-def _objective_picoseconds(plan: Plan) -> int:
-    assert plan.prediction is not None
-    return picoseconds(plan.prediction.objective_seconds)
+def _objective_picoseconds(found: tuple[Problem, Plan]) -> int:
+    return picoseconds(found[1].objective_seconds)

@@ -73,7 +73,7 @@ def quickest(problem: Problem) -> list[Pipeline]:
     return sorted(best.values(), key=lambda pipeline: pipeline.key)
 
 
-def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]]) -> list[Pipeline]:
+def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]], *, may_be_exact: bool = True) -> list[Pipeline]:
     """Like `quickest`, but the local search starts only from the first of `orders`, which are good ones for another J.
 
     In a large mesh, only the nodes of these orders take part.
@@ -83,7 +83,8 @@ def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]]) -> list[P
         indices = sorted({index for order in orders for index in order})
     start = tuple(map(indices.index, orders[0]))
     best: dict[int, Pipeline] = {}
-    _search(problem, [problem.host(index) for index in indices], best, is_exact=len(indices) <= EXACT_NODES, near=start)
+    is_exact = may_be_exact and len(indices) <= EXACT_NODES
+    _search(problem, [problem.host(index) for index in indices], best, is_exact=is_exact, near=start)
     return sorted(best.values(), key=lambda pipeline: pipeline.key)
 
 

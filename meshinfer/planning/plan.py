@@ -57,6 +57,12 @@ class Plan:
     fetches: Annotated[tuple[Fetch, ...], sized(0, 256)] = ()
     """What its nodes have to fetch from other nodes first. Only in previews."""
 
+    @property
+    def objective_seconds(self) -> float:
+        """The predicted time by which plans are compared. Every plan that the planner makes has one."""
+        assert self.prediction is not None
+        return self.prediction.objective_seconds
+
 
 @dataclass(frozen=True, slots=True)
 class Refusal:

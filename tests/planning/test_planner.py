@@ -12,6 +12,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.measured import UNMEASURED_DISK
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.model_card import TensorBytes
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.problem import Problem
@@ -183,6 +184,35 @@ def test_nodes_with_the_fastest_link_are_chosen():
     others = [each for each in preview.plans if set(each.placement.node_ids) != {"ada", "cam"}]
     assert others[0].predicted_hop_seconds == pytest.approx(0.02, rel=1e-3)
     assert "20.0 ms of links per token" in others[0].reason
+
+
+def test_one_micro_batch_per_session_is_considered_on_a_slow_link():
+    """`bea` computes faster than `dot`, but tokens return to it so slowly that it wins only with three micro-batches in flight."""
+    fast = KindSpeed("q4g64", NodeSpeed(3e10, 5e12, 0.0, 2e-4, 0.0, 1e10))
+    nodes = (
+        node_card("ada", 0),
+        node_card("bea", 6 * MIB),
+        node_card("cam", 17 * MIB, computes_float32=True, keeps_weights=True, speeds=(fast,)),
+        node_card("dot", 17 * MIB, computes_float32=True),
+    )
+    links = (
+        Link("bea", "cam", 0.0),
+        Link("cam", "bea", 0.0, bandwidth_bytes_per_second=236.0, channel_rtt_seconds=0.02, message_seconds=0.001),
+        Link("cam", "dot", 0.02, message_seconds=5e-5),
+    )
+    card = model_card(
+        [0, 0, 3 * MIB, 3 * MIB, 4 * MIB],
+        cut_points=(2, 3, 4),
+        embedding_bytes=MIB,
+        head=TensorBytes(4 * MIB, MIB, 2 * MIB),
+        every_stage=TensorBytes(MIB, MIB // 4, MIB // 2),
+        prefill_elements_per_token=320,
+        weight_kind="q4g64",
+    )
+    topology, workload = Topology.of(nodes, links), Workload(1, 3, objective="throughput")
+    chosen = plan(topology, card, workload, ANYTHING).plans[0]
+    assert chosen.prediction.micro_batches == 3
+    assert chosen.prediction.objective_seconds == by_brute_force(topology, card, workload)
 
 
 def test_many_sessions_use_several_nodes_at_the_same_time():
