@@ -1,7 +1,7 @@
 """The engine interface: all that the runner and `pipeline/` know about the library that computes a model.
 
-    Engine ──load──▶ EngineStage ──step──▶ activations ──to_tensors──▶ the next stage's `accept`
-                          └───────step──▶ logits ──Sampler──▶ tokens, on the last stage
+    Engine ──load──▶ EngineStage ──forward──▶ activations ──to_tensors──▶ the next stage's `from_tensors`
+                          └───────forward──▶ logits ──Sampler──▶ tokens, on the last stage
 
 The scheduler decides in terms of sessions and positions (`wire.steps`), and an engine turns that into arrays. Arrays are opaque
 outside the engine: they are passed on, but never computed with. So they may be lazy, and a GPU is waited for only where the
@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import pkgutil
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from meshinfer.base.errors import BadInput
 from meshinfer.topology.placement import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from meshinfer.pipeline.all_reduce import RankExchange
     from meshinfer.pipeline.channel import Channel
     from meshinfer.pipeline.counters import RunnerCounters
-    from meshinfer.pipeline.prefix_cache import SessionTable
+    from meshinfer.pipeline.stage import PipelineStage
     from meshinfer.planning.model_card import ModelCard
     from meshinfer.topology.activation_encoding import ActivationEncoding
     from meshinfer.topology.placement import ChannelKind
@@ -43,7 +43,7 @@ ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine"}
 """The class of each engine, by its name on cards and in placements. Only an engine that is used is imported."""
 
 Array = Any
-"""An array of the engine. Outside of it, only `tolist()` of token ids, and `len()` and slices of rows of logits are used."""
+"""An array of the engine. Outside of it, only `shape`, `tolist()` of token ids, and `len()` and slices of rows of logits are used."""
 
 _TOP_P_GREEDY = 1e-6
 """With a smaller top-p only the likeliest token remains."""
@@ -104,7 +104,7 @@ class Engine(Protocol):
 
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
-    ) -> EngineStage:
+    ) -> PipelineStage:
         """Load the layers of a seat, and its draft model if it has one.
 
         Args:
@@ -142,37 +142,73 @@ class MemoryReading:
     """Maximum of `active` since the process started."""
 
 
+@dataclass(frozen=True, slots=True)
+class Activations:
+    """One of the arrays that pass from a stage to the next. Most models have one: ("batch", "length", hidden size)."""
+
+    axes: tuple[int | str, ...]
+    """Each is a size, "batch", "length" or "batch*length"."""
+
+    def shape(self, rows: int, length: int) -> tuple[int, ...]:
+        sizes: dict[int | str, int] = {"batch": rows, "length": length, "batch*length": rows * length}
+        return tuple(sizes.get(axis) or int(axis) for axis in self.axes)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSize:
+    """What one layer's KV cache takes for one sequence."""
+
+    token_bytes: int = 0
+    window_tokens: int = 0
+    """0: it has no sliding window."""
+    state_bytes: int = 0
+    """Of a recurrent state."""
+
+
+class SequenceCache(Protocol):
+    """The KV cache of one sequence, for the layers of one stage. Its memory is freed with the last reference to it."""
+
+    @property
+    def length(self) -> int: ...
+
+    @property
+    def lowest(self) -> int:
+        """The fewest tokens to which it can be truncated: its length, if it has a sliding window or a recurrent state."""
+        ...
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def copy(self) -> Self: ...
+
+    def shorten(self, length: int) -> None:
+        """Truncate it, and free the rest of its memory."""
+        ...
+
+
 class EngineStage(Protocol):
-    """A loaded range of layers, with the KV caches of its sessions."""
+    """A loaded range of layers, with a KV cache for each running session.
+
+    An engine implements this in a subclass of `pipeline.stage.PipelineStage`, which checks steps and tracks sessions.
+    Methods that have a body here are optional.
+    """
 
     vocab_size: int
+    sampler: Sampler
+    draft: Drafter | None = None
+    """The draft model, on the first stage."""
+    inputs: Sequence[Activations]
+    """Empty on the first stage."""
+    outputs: Sequence[Activations]
+    """Empty on the last stage."""
+    cache_sizes: Sequence[CacheSize] = ()
+    """One for each layer. It may be empty until a step has run."""
+    can_batch: bool = True
+    """Whether a step may have several rows."""
     can_speculate: bool
     """Whether speculative decoding is possible: all KV caches can drop rejected draft tokens."""
-    recomputed_tokens: int
-    """Tokens that were computed again for resumed sessions, since the start."""
-
-    @property
-    def draft(self) -> Drafter | None:
-        """The draft model, on the first stage."""
-        ...
-
-    @property
-    def sampler(self) -> Sampler: ...
-
-    @property
-    def sessions(self) -> SessionTable[Any, Any]:
-        """The running sessions and the prefix cache, after the latest step."""
-        ...
-
-    @property
-    def max_rows(self) -> int:
-        """Sessions that can run at once: 1 if the model cannot batch."""
-        ...
-
-    @property
-    def max_payload_bytes(self) -> int:
-        """Upper bound for the tensors of one incoming step."""
-        ...
+    leads: bool = True
+    """False on the further ranks of a tensor group, whose results are not needed."""
 
     @property
     def cache_bytes(self) -> int:
@@ -186,78 +222,96 @@ class EngineStage(Protocol):
 
     def read_memory(self) -> MemoryReading: ...
 
-    def set_stage(self, index: int, count: int) -> None:
-        """Set the index of this stage and the number of stages."""
-        ...
-
-    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
-        """Take the limits of an epoch, while no session runs. The prefix cache stays as far as it fits.
-
-        A step has at most `max_rows` sessions and `max_tokens` tokens. The KV pool has `context_tokens` for each row.
-        """
-        ...
-
     def warm_up(self, tokens: int) -> None:
         """Run one forward pass on that many dummy tokens, and discard the result."""
         ...
 
-    def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
-        """The token ids of a step of this seat's own scheduler: rows of equal length."""
-        ...
-
-    def accept(self, control: StepControl, tensors: Sequence[Tensor]) -> tuple[Array | None, Sequence[Array]]:
-        """Check the tensors of a step from another seat, and convert them to token ids and activations.
-
-        Raises:
-            ProtocolError: they do not match the step, the vocabulary or this stage.
-        """
-        ...
-
-    def step(
-        self, control: StepControl, tokens: Array | None, carried: Sequence[Array] = ()
-    ) -> tuple[StepControl, Any]:
-        """Apply the step's changes to sessions and KV caches, and run this stage's part of it.
+    def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        """Run the layers on the step's rows. A session that has no KV cache yet gets an empty one.
 
         Returns:
-            The control part for the next stage, and the activations for it. The last stage returns logits instead if the
-            step samples: one row for each session, or for each token of a speculative step.
+            The activations for the next stage. The last stage returns logits instead if the step samples: one row for each
+            session, or for each token of a speculative step.
 
         Raises:
-            ProtocolError: the step does not match this stage's state.
+            ProtocolError: the step does not match the KV caches.
         """
+        ...
+
+    # Arrays and plain buffers.
+
+    def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
+        """The token ids of a step of this seat's own scheduler: rows of equal length."""
         ...
 
     def to_tensors(self, arrays: Sequence[Array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
         """Token ids or activations as the tensors of a frame, without a copy where possible."""
         ...
 
-    def keep_sessions(self) -> None:
-        """The epoch is over: move the KV caches of running sessions to the prefix cache."""
+    def from_tensors(self, tensors: Sequence[Tensor]) -> Sequence[Array]:
+        """The reverse of `to_tensors`, in any encoding. Raises ProtocolError if they are not valid in it."""
         ...
 
-    def clear(self) -> None:
-        """Free all KV caches, including the prefix cache."""
+    # KV caches. A session's cache is attached while it runs, and detached in the prefix cache.
+
+    def new_cache(self) -> SequenceCache:
+        """An empty, detached cache."""
         ...
 
-    # Opportunities to hide latency. An engine may ignore all three.
-
-    def record(self) -> None:
-        """The results of the latest step are sent: do the bookkeeping that was deferred."""
+    def attach(self, session: int, cache: Any, length: int, batch: int) -> None:
+        """Truncate a detached cache to `length` tokens, and give it to a session. Its next steps name it as `batch`."""
         ...
+
+    def truncate(self, session: int, length: int) -> None:
+        """Truncate a session's cache. To 0 this is always possible; otherwise ProtocolError is raised below its `lowest`."""
+        ...
+
+    def detach(
+        self, control: StepControl, lengths: dict[int, int], keep: Collection[int]
+    ) -> Mapping[int, SequenceCache]:
+        """Free the caches of `control.ended`, except those of the sessions in `keep`, which are returned.
+
+        `lengths` has the number of tokens of each session. An engine that pads batches may follow the scheduler's layout of
+        them, `control.operations`, and then updates the `lengths` that it changes. Other engines ignore that layout.
+        """
+        ...
+
+    def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, SequenceCache]:
+        """Free all attached caches, except those of sessions in `lengths` that have that many tokens, which are returned."""
+        ...
+
+    def batches(self) -> Mapping[int, int]:
+        """For each session in a padded batch, the number of that batch."""
+        return {}
+
+    def resize(self, max_rows: int, context_tokens: int) -> None:
+        """Adapt to another KV pool, of `context_tokens` for each row. No cache is attached."""
+        del max_rows, context_tokens
+
+    def release_buffers(self) -> None:
+        """Caches were freed: return their memory to the system."""
+        return
+
+    # Opportunities to hide latency.
 
     def build_ahead(self) -> None:
         """The runner is idle: prepare the expected decode step."""
-        ...
+        return
 
     def run_ahead(self, control: StepControl, tokens: Array) -> bool:
         """Submit the decode step after `control` with the `tokens` that are being sampled. Returns whether it did."""
-        ...
+        del control, tokens
+        return False
 
-    # Tensor parallelism and the engine's own transports. Other placements only call `set_exchange(None)`.
+    # Tensor parallelism and the engine's own transports.
+
+    def least_of_ranks(self, value: int) -> int:
+        """The minimum of the values with which all ranks of this stage call this."""
+        return value
 
     def set_exchange(self, exchange: Callable[[memoryview], Sequence[memoryview]] | None) -> None:
         """Set how a tensor rank sends data to all other ranks and gets theirs, for all-reduce. None: disconnect."""
-        ...
+        del exchange
 
     def open_channel(
         self,
@@ -281,7 +335,8 @@ class EngineStage(Protocol):
         Raises:
             PipelineBroken: one of them cannot.
         """
-        ...
+        del rank, others, exchange, progress, check
+        raise BadInput(f"this engine has no channel {kind!r}", do="load the model without --channel")
 
 
 class EngineChannel(Protocol):

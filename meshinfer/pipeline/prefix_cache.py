@@ -30,10 +30,12 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Generic, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.interface import SequenceCache
+from meshinfer.pipeline.replay_log import ReplayLog
 from meshinfer.wire.steps import SessionStart
 
 LEAST_SHARED_TOKENS = 32
@@ -51,43 +53,7 @@ _COMPARED_TOKENS = 256
 """Tokens that are compared at once."""
 
 
-class SequenceCache(Protocol):
-    """An engine's KV cache of one sequence, for the layers of one stage."""
-
-    @property
-    def lowest(self) -> int:
-        """The fewest tokens to which it can be truncated: its length, if it has a sliding window or a recurrent state."""
-        ...
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    def copy(self) -> Self: ...
-
-    def shorten(self, length: int) -> None:
-        """Truncate it, and free the rest of its memory."""
-        ...
-
-
-class OutputLog(Protocol):
-    """An engine's replay log: the outputs of one stage for the tokens of one sequence."""
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    def copy(self) -> Self: ...
-
-    def cut(self, length: int) -> None:
-        """Drop the outputs from this position on."""
-        ...
-
-    def keep_end(self, most_bytes: int) -> None:
-        """Drop the first outputs, so that at most `most_bytes` are left."""
-        ...
-
-
 _Cache = TypeVar("_Cache", bound=SequenceCache)
-_Log = TypeVar("_Log", bound=OutputLog)
 
 
 def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
@@ -101,7 +67,7 @@ def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
 
 
 @dataclass(slots=True)
-class Trace(Generic[_Log]):
+class Trace:
     """The state of one running session on this stage."""
 
     session_id: SessionId
@@ -109,7 +75,7 @@ class Trace(Generic[_Log]):
     """All tokens with which it starts were computed before: it had already produced tokens."""
     tokens: list[int] = field(default_factory=list[int])
     """The tokens in its caches."""
-    log: _Log | None = None
+    log: ReplayLog | None = None
     """Outputs for `tokens`, or for the last of them. None on the last stage, or if the log was dropped."""
     promised: bool = False
     """The first stage was told that the log can be replayed, and the session has not joined the batch since."""
@@ -123,12 +89,12 @@ class Trace(Generic[_Log]):
 
 
 @dataclass(slots=True, eq=False)
-class KeptCaches(Generic[_Cache, _Log]):
+class KeptCaches(Generic[_Cache]):
     """The caches of a session that does not run any more."""
 
     tokens: list[int]
     caches: _Cache
-    log: _Log | None
+    log: ReplayLog | None
     is_interrupted: bool = False
     """The session had not ended, and its origin may be about to reopen it."""
 
@@ -141,12 +107,12 @@ class KeptCaches(Generic[_Cache, _Log]):
         shared = shared_length(self.tokens, tokens)
         return shared if shared == len(self.tokens) or self.caches.lowest <= shared else 0
 
-    def copy(self) -> KeptCaches[_Cache, _Log]:
+    def copy(self) -> KeptCaches[_Cache]:
         """A copy that can be changed. Both share the arrays until one of them changes."""
         return KeptCaches(list(self.tokens), self.caches.copy(), self.log.copy() if self.log else None)
 
 
-class SessionTable(Generic[_Cache, _Log]):
+class SessionTable(Generic[_Cache]):
     """The sessions of one stage.
 
     Args:
@@ -163,9 +129,9 @@ class SessionTable(Generic[_Cache, _Log]):
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
         self.keeps_log_ends = False
         """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
-        self._running: dict[int, Trace[_Log]] = {}
+        self._running: dict[int, Trace] = {}
         """Sessions that a step has started and none has ended, by number."""
-        self._kept: list[KeptCaches[_Cache, _Log]] = []
+        self._kept: list[KeptCaches[_Cache]] = []
         """In the order of their last use."""
         self._held_until = math.inf
         """When slots are no longer reserved for interrupted sessions; infinite while the pipeline is broken."""
@@ -197,7 +163,7 @@ class SessionTable(Generic[_Cache, _Log]):
         """Tokens of the pool that are reserved for interrupted sessions."""
         return sum(len(kept.tokens) for kept in self._kept if kept.is_interrupted) if now < self._held_until else 0
 
-    def running(self, number: int) -> Trace[_Log] | None:
+    def running(self, number: int) -> Trace | None:
         return self._running.get(number)
 
     def positions(self) -> dict[int, int]:
@@ -215,13 +181,13 @@ class SessionTable(Generic[_Cache, _Log]):
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
             self._running[start.number] = Trace(start.session_id, start.resumed and start.emitted > 0)
 
-    def end(self, numbers: Sequence[int]) -> dict[int, Trace[_Log]]:
+    def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
         """End sessions. Returns those that were running."""
         return {number: self._running.pop(number) for number in numbers if number in self._running}
 
     # --- prefix cache ---------------------------------------------------------------------------
 
-    def keep_one(self, trace: Trace[_Log], caches: _Cache, *, is_interrupted: bool = False) -> None:
+    def keep_one(self, trace: Trace, caches: _Cache, *, is_interrupted: bool = False) -> None:
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
         kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted)
         for other in () if is_interrupted else self._kept:
@@ -268,7 +234,7 @@ class SessionTable(Generic[_Cache, _Log]):
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self._kept), default=0)
 
-    def recall(self, tokens: list[int]) -> KeptCaches[_Cache, _Log] | None:
+    def recall(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
         """The entry that is usable for most of `tokens`, which it may exceed; None on a cache miss."""
         best = max(self._kept, key=lambda kept: kept.usable_length(tokens), default=None)
         length = best.usable_length(tokens) if best else 0
@@ -344,7 +310,7 @@ class SessionTable(Generic[_Cache, _Log]):
                 self._evict(kept, excess)
                 excess -= length
 
-    def _evict(self, kept: KeptCaches[_Cache, _Log], tokens: int) -> int:
+    def _evict(self, kept: KeptCaches[_Cache], tokens: int) -> int:
         """Drop at least the last `tokens` tokens of an entry; all if it cannot be truncated. Returns the freed bytes."""
         size_bytes = kept.size_bytes
         length = len(kept.tokens) - max(tokens, len(kept.tokens) // _LEAST_EVICTED_PART)

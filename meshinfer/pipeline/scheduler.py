@@ -37,7 +37,7 @@ from typing import cast
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Array, EngineStage
+from meshinfer.engine.interface import Array
 from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.chunk_size import ChunkSize
@@ -48,6 +48,7 @@ from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS
 from meshinfer.pipeline.resume import ResumedSession, plan_resuming
 from meshinfer.pipeline.speculative import Drafting
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
 from meshinfer.planning.kv_pool import KvPool, PoolClaim
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
@@ -83,7 +84,7 @@ class FirstStage:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: EngineStage,
+        stepper: PipelineStage,
         run_step: Callable[[int, StepControl, Array | None], None],
         wait: Callable[[float], bool],
         clock: Callable[[], float] = lambda: time.monotonic(),  # noqa: PLW0108 - simulations replace `time`

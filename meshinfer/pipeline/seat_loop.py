@@ -4,7 +4,7 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`engine.interface.EngineStage`). The first one also schedules the sessions (`pipeline.scheduler`), and the
+Every seat runs its layers (`pipeline.stage`). The first one also schedules the sessions (`pipeline.scheduler`), and the
 last one samples (`pipeline.last_stage`). With a single seat one process does all of it, and steps and answers are function
 calls. Everything from other threads arrives through the mailbox.
 
@@ -31,7 +31,7 @@ from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
-from meshinfer.engine.interface import Array, EngineChannel, EngineHop, EngineStage
+from meshinfer.engine.interface import Array, EngineChannel, EngineHop
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.completing import MOST_SEQUENCES, reported
@@ -41,6 +41,7 @@ from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.seat_channels import is_ring_pipeline, seat_channels
 from meshinfer.transport.arrivals import Arrival
@@ -101,7 +102,7 @@ class SeatLoop:
     def __init__(
         self,
         load: LoadSeat,
-        stepper: EngineStage,
+        stepper: PipelineStage,
         mailbox: Mailbox,
         progress: RunnerCounters,
         tell: Callable[[RunnerMessage], None],

@@ -15,7 +15,7 @@ from meshinfer.wire.steps import SessionStart
 
 if TYPE_CHECKING:
     from meshinfer.engine.mlx.kv_cache import Entry
-    from meshinfer.engine.mlx.replay_log import ReplayLog
+    from meshinfer.pipeline.replay_log import ReplayLog
 
 KEPT_SECONDS = 20.0
 """How long after the repair the caches are kept."""

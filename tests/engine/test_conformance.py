@@ -16,10 +16,11 @@ import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.interface import ENGINES, Array, Engine, EngineStage, SampleInput, find_engine
+from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, Sampling
@@ -98,7 +99,7 @@ class Pipeline:
         self._connect()
         return self._work(lambda: False)
 
-    def _stage(self, index: int) -> EngineStage:
+    def _stage(self, index: int) -> PipelineStage:
         engine: Engine = self._model.subject.make()
         load = replace(self._load, seat_index=index, draft_path="" if index else self._load.draft_path)
         stage = engine.load(load, lambda *_: None, lambda: False)

@@ -16,10 +16,10 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.mlx import stepping
 from meshinfer.engine.mlx.kv_cache import Entry
-from meshinfer.engine.mlx.replay_log import ReplayLog
 from meshinfer.pipeline.channel import Channel as PipelineChannel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace
+from meshinfer.pipeline.replay_log import ReplayLog
 from meshinfer.pipeline.resume import plan_resuming
 from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.pipeline.waiting_sessions import MAX_WAITING, MAX_WAITING_RESUMED

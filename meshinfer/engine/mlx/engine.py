@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.interface import ComputeDevice, Engine, EngineStage, Sampler
+from meshinfer.engine.interface import ComputeDevice, Engine, Sampler
 from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.filenames import CONFIG
@@ -83,7 +83,7 @@ class MlxEngine(Engine):
         measured = measure_speeds(kinds, platform, seconds - (TRIAL_SECONDS if memory_bytes else 0.0))
         return measured, try_memory(memory_bytes) if memory_bytes else None
 
-    def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> EngineStage:
+    def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Stepper:
         platform = _prepared()
         from meshinfer.engine.mlx.loader import load_seat
         from meshinfer.engine.mlx.memory import bound_freed_buffers, read_memory

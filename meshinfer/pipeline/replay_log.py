@@ -1,0 +1,96 @@
+"""Keeps a stage's outputs for one session, to send them again to a replaced stage after a repair.
+
+A token takes hidden size × bytes per element: about as much as in the caches of two layers of a model with grouped
+queries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from meshinfer.engine.interface import Activations
+from meshinfer.wire.frames import DTYPE_BYTES, Tensor, TensorSpec
+
+
+class ReplayLog:
+    """Outputs for positions `[start, length)`. `arrays` describes them and must pass `can_log`."""
+
+    def __init__(self, arrays: Sequence[Activations], start: int = 0) -> None:
+        self._arrays = tuple(arrays)
+        self._specs: list[TensorSpec] = []
+        """Type and shape of one token in each array, without batch and length. Empty until the first outputs."""
+        self._data = [bytearray() for _ in arrays]
+        self.start = self.length = start
+
+    @staticmethod
+    def can_log(arrays: Sequence[Activations]) -> bool:
+        """Whether each session's part of these arrays can be separated."""
+        return bool(arrays) and all(a.axes.count("batch") == a.axes.count("length") == 1 for a in arrays)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(data) for data in self._data)
+
+    def cut(self, length: int) -> None:
+        """Truncate to `length` tokens."""
+        self.length = min(self.length, length)
+        self.start = min(self.start, length)
+        for data, spec in zip(self._data, self._specs, strict=False):
+            del data[(self.length - self.start) * spec.size_bytes :]
+
+    def keep_end(self, most_bytes: int) -> None:
+        """Drop the first outputs, so that at most `most_bytes` are left."""
+        token_bytes = sum(spec.size_bytes for spec in self._specs)
+        dropped = max(0, self.length - self.start - max(0, most_bytes) // max(1, token_bytes))
+        for index, spec in enumerate(self._specs):
+            self._data[index] = self._data[index][dropped * spec.size_bytes :]
+        self.start += dropped
+
+    def copy(self) -> ReplayLog:
+        other = ReplayLog(self._arrays, self.start)
+        other._specs, other._data, other.length = self._specs, [bytearray(data) for data in self._data], self.length
+        return other
+
+    def append(self, rows: StepTensors, row: int, count: int) -> None:
+        """Append the first `count` tokens of `row`."""
+        self._specs = rows.token_specs
+        for log, data, spec in zip(self._data, rows.data, rows.token_specs, strict=True):
+            size = spec.size_bytes
+            begin = row * rows.length * size
+            log.extend(data[begin : begin + count * size])
+        self.length += count
+
+    def tensors(self, start: int, end: int) -> list[Tensor]:
+        """The outputs for tokens `[start, end)`, in the form of a step with one row."""
+        assert self.start <= start < end <= self.length
+        tensors: list[Tensor] = []
+        for array, data, spec in zip(self._arrays, self._data, self._specs, strict=True):
+            piece = data[(start - self.start) * spec.size_bytes : (end - self.start) * spec.size_bytes]
+            row = Tensor(TensorSpec(spec.dtype, (1, end - start, *spec.shape)), memoryview(piece))
+            tensors.append(_move_axes(row, (0, 1), _token_axes(array)))
+        return tensors
+
+
+class StepTensors:
+    """Outputs of one step, in a layout from which rows can be copied."""
+
+    def __init__(self, arrays: Sequence[Activations], outputs: Sequence[Tensor], length: int) -> None:
+        moved = [_move_axes(output, _token_axes(array), (0, 1)) for array, output in zip(arrays, outputs, strict=True)]
+        self.length = length
+        self.token_specs = [TensorSpec(each.spec.dtype, each.spec.shape[2:]) for each in moved]
+        self.data = [each.data for each in moved]
+
+
+def _token_axes(array: Activations) -> tuple[int, int]:
+    return array.axes.index("batch"), array.axes.index("length")
+
+
+def _move_axes(tensor: Tensor, source: tuple[int, int], destination: tuple[int, int]) -> Tensor:
+    """In NumPy, not in the engine: a GPU would be waited for again."""
+    if source == destination:
+        return tensor
+    numbers = np.frombuffer(tensor.data, f"u{DTYPE_BYTES[tensor.spec.dtype]}").reshape(tensor.spec.shape)
+    moved = np.moveaxis(numbers, source, destination)
+    return Tensor(TensorSpec(tensor.spec.dtype, moved.shape), memoryview(moved.tobytes()))
