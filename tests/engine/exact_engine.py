@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import array
 import json
-from collections.abc import Callable, Collection, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import MemoryReading, Sample, SampleInput
-from meshinfer.pipeline.prefix_cache import SessionTable, shared_length
+from meshinfer.engine.interface import Activations, CacheSize, MemoryReading, Sample, SampleInput
+from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.runner_control import LoadSeat
-from meshinfer.wire.steps import Kept, StepControl
+from meshinfer.wire.steps import StepControl
 
 _PRIME = 2**31 - 1
 
@@ -42,12 +45,29 @@ class _Rows(list[list[int]]):
     def tolist(self) -> list[list[int]]:
         return self
 
+    @property
+    def shape(self) -> tuple[int, int]:
+        return len(self), len(self[0]) if self else 0
+
+
+def _packed(rows: Sequence[Sequence[int]]) -> bytes:
+    return array.array("i", [value for row in rows for value in row]).tobytes()
+
+
+def _unpacked(data: bytes | memoryview, width: int) -> _Rows:
+    values = memoryview(data).cast("i").tolist()
+    return _Rows(values[start : start + width] for start in range(0, len(values), width or 1))
+
 
 @dataclass
 class _Cache:
     states: list[list[int]] = field(default_factory=list[list[int]])
     """For each token, the output of each layer."""
     lowest = 0
+
+    @property
+    def length(self) -> int:
+        return len(self.states)
 
     @property
     def size_bytes(self) -> int:
@@ -101,23 +121,21 @@ class _Drafter:
         return drafted
 
 
-class ExactStage:
-    can_speculate, sampler, recomputed_tokens = True, _Sampler(), 0
+class ExactStage(PipelineStage):
+    can_speculate, sampler = True, _Sampler()
 
     def __init__(self, load: LoadSeat) -> None:
         config, placement = json.loads(Path(load.model_path, "config.json").read_text()), load.placement
-        seat = placement.seats[load.seat_index]
-        self.vocab_size, self.max_rows = config["vocab_size"], placement.concurrency
+        seat, hidden = placement.seats[load.seat_index], [Activations(("batch", "length"))]
+        self.vocab_size = config["vocab_size"]
         self.draft = _Drafter(Path(load.draft_path)) if load.draft_path else None
-        self.sessions = SessionTable[_Cache, Any](placement.concurrency, placement.context_tokens)
-        self.sessions.token_bytes = 4 * (seat.end - seat.start)
-        self._layers, self._is_last = range(seat.start, seat.end), seat.end == config["layers"]
-        self._index = 0
-        self._caches: dict[int, _Cache] = {}
-
-    @property
-    def max_payload_bytes(self) -> int:
-        return 8 * self.sessions.pool_tokens
+        self.inputs, self.outputs = hidden if seat.start else [], hidden if seat.end < config["layers"] else []
+        self._layers = range(seat.start, seat.end)
+        self.cache_sizes = [CacheSize(token_bytes=4)] * len(self._layers)
+        self._caches = defaultdict[int, _Cache](_Cache)
+        super().__init__(
+            max_rows=placement.concurrency, max_tokens=max_step_tokens(load), context_tokens=placement.context_tokens
+        )
 
     @property
     def cache_bytes(self) -> int:
@@ -130,94 +148,48 @@ class ExactStage:
     def read_memory(self) -> MemoryReading:
         return MemoryReading(self.cache_bytes + self.sessions.size_bytes, 0, 0, 0)
 
-    def set_stage(self, index: int, _count: int) -> None:
-        self._index = index
+    def warm_up(self, tokens: int) -> None:
+        _Cache().run(self._layers, [0] * tokens)
 
-    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
-        del max_tokens
-        self.max_rows = max_rows
-        self.sessions.resize(max_rows, context_tokens)
-        self.sessions.evict_to_fit()
+    def forward(self, control: StepControl, tokens: _Rows, carried: Sequence[_Rows]) -> Any:
+        rows = zip(control.rows, (carried or [tokens])[0], strict=True)
+        outputs = _Rows(self._caches[session].run(self._layers, inputs) for (session, _, _), inputs in rows)
+        if self.outputs:
+            return (outputs,)
+        return outputs[0] if control.has_draft_tokens and not control.parts else [row[-1] for row in outputs]
 
     def token_array(self, rows: Sequence[Sequence[int]]) -> _Rows:
         return _Rows(map(list, rows))
 
-    def to_tensors(self, arrays: Sequence[_Rows], _encoding: str = "exact") -> tuple[Tensor, ...]:
-        return tuple(
-            Tensor(
-                TensorSpec("int32", (len(rows), len(rows[0]))),
-                memoryview(array.array("i", [value for row in rows for value in row])).cast("B"),
-            )
-            for rows in arrays
-        )
+    def to_tensors(self, arrays: Sequence[_Rows], encoding: str = "exact") -> tuple[Tensor, ...]:
+        del encoding  # integers stay as they are
+        return tuple(Tensor(TensorSpec("int32", rows.shape), memoryview(_packed(rows))) for rows in arrays)
 
-    def accept(self, control: StepControl, tensors: Sequence[Tensor]) -> tuple[_Rows | None, Sequence[_Rows]]:
-        if not control.rows:
-            return None, ()
-        specs = [TensorSpec("int32", (len(control.rows), control.rows[0][2]))]
-        computes = self._part(control) == "compute" and not control.recalls
-        if [tensor.spec for tensor in tensors[: 1 + computes]] != specs * (1 + computes):
-            raise ProtocolError("other tensors than the step needs")
-        tokens, *carried = (_Rows(tensor.data.cast("i", tensor.spec.shape).tolist()) for tensor in tensors)
-        if not all(0 <= token < self.vocab_size for row in tokens for token in row):
-            raise ProtocolError("token ids outside the vocabulary")
-        return tokens, carried
+    def from_tensors(self, tensors: Sequence[Tensor]) -> list[_Rows]:
+        if any(tensor.spec.dtype != "int32" or len(tensor.spec.shape) != 2 for tensor in tensors):
+            raise ProtocolError(f"tensors {[tensor.spec for tensor in tensors]}", expected="int32 [rows, length]")
+        return [_unpacked(tensor.data, tensor.spec.shape[1]) for tensor in tensors]
 
-    def step(
-        self, control: StepControl, tokens: _Rows | None, carried: Sequence[_Rows] = ()
-    ) -> tuple[StepControl, Any]:
-        for number, trace in self.sessions.end(control.ended).items():
-            cache = self._caches.pop(number)
-            if number not in control.forgotten:
-                self.sessions.keep_one(trace, cache)
-        self.sessions.begin(control.started)
-        self._caches |= {start.number: _Cache() for start in control.started}
-        if tokens is None or self._part(control) != "compute":
-            return control, ()
-        if control.recalls:
-            return replace(control, kept=(*control.kept, self._recall(control.rows[0][0], tokens[0]))), ()
-        outputs = _Rows()
-        for (number, position, _), ids, inputs in zip(control.rows, tokens, (carried or [tokens])[0], strict=True):
-            trace = self.sessions.running(number)
-            if trace is None or position > len(trace.tokens):
-                raise ProtocolError(f"session {number} at {position} tokens")
-            trace.tokens[position:] = ids
-            self._caches[number].shorten(position)
-            outputs.append(self._caches[number].run(self._layers, inputs))
-        self.sessions.evict_to_fit()
-        if not self._is_last:
-            return control, (outputs,)
-        return control, outputs[0] if control.has_draft_tokens and not control.parts else [row[-1] for row in outputs]
+    def new_cache(self) -> _Cache:
+        return _Cache()
 
-    def _part(self, control: StepControl) -> str:
-        return control.parts[self._index] if control.parts else "compute"
+    def attach(self, session: int, cache: _Cache, length: int, batch: int) -> None:
+        del batch
+        cache.shorten(length)
+        self._caches[session] = cache
 
-    def _recall(self, number: int, tokens: list[int]) -> Kept:
-        trace = self.sessions.running(number)
-        assert trace is not None
-        if kept := self.sessions.recall(tokens):
-            trace.tokens, self._caches[number] = kept.tokens[: kept.usable_length(tokens)], kept.caches
-            kept.caches.shorten(len(trace.tokens))
-        return Kept(len(trace.tokens))
+    def truncate(self, session: int, length: int) -> None:
+        self._caches[session].shorten(length)
 
-    def keep_sessions(self) -> None:
-        self.sessions.keep(self._caches)
-        self._caches = {}
+    def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> dict[int, _Cache]:
+        del lengths
+        ended = {session: self._caches.pop(session, _Cache()) for session in control.ended}
+        return {session: ended[session] for session in keep}
 
-    def clear(self) -> None:
-        self.sessions.clear()
-        self._caches = {}
-
-    def warm_up(self, _tokens: int) -> None: ...
-
-    def record(self) -> None: ...
-
-    def build_ahead(self) -> None: ...
-
-    def set_exchange(self, _exchange: None) -> None: ...
-
-    def run_ahead(self, _control: StepControl, _tokens: Any) -> bool:
-        return False
+    def detach_all(self, lengths: Mapping[int, int]) -> dict[int, _Cache]:
+        caches = {session: cache for session, cache in self._caches.items() if cache.length == lengths.get(session)}
+        self._caches.clear()
+        return caches
 
 
 class ExactEngine:
