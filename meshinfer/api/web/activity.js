@@ -13,9 +13,9 @@ const PHASES = {
   placing: "reserving memory",
   loading: "loading the model",
   queued: "queued",
-  prefill: "reading the prompt",
+  prefill: "processing the prompt",
   repairing: "failover",
-  answering: "answering",
+  answering: "generating",
 };
 
 export function Activity() {
@@ -27,7 +27,7 @@ export function Activity() {
   const queued = running.filter(([, one]) => one.phase === "queued").length;
   return html`<div class="page">
     <h1>Activity</h1>
-    <p class="hint">Requests that this node received, from this page and from every program. No text is kept.</p>
+    <p class="hint">Requests that this node received, from this page and from every program. No text is stored.</p>
     <dl class="facts big">
       <div><dt>Now</dt><dd>${speed(speedOf(requests))}</dd></div>
       <div><dt>Running</dt><dd>${running.length - queued}</dd></div>
@@ -41,7 +41,7 @@ export function Activity() {
       <ul class="cards">${running.map(([id, one]) => html`<${Running} key=${id} id=${id} request=${one} />`)}</ul>
     </section>
     <section>
-      <h2>Last requests</h2>
+      <h2>Recent requests</h2>
       ${ended.length === 0 ? html`<p class="empty">None yet.</p>` : html`<${Ended} requests=${ended} />`}
     </section>
   </div>`;
@@ -65,7 +65,7 @@ function Running({ request }) {
 const RESULTS = { complete: ["good", "complete"], failed: ["bad", "failed"], cancelled: ["", "cancelled"] };
 
 function Ended({ requests }) {
-  return html`<div class="scroll" tabindex="0" role="region" aria-label="Last requests">
+  return html`<div class="scroll" tabindex="0" role="region" aria-label="Recent requests">
     <table class="stack">
       <thead><tr>
         <th scope="col">When</th><th scope="col">Model</th><th scope="col">Client</th><th scope="col">Computed by</th><th scope="col">Tokens</th>

@@ -8,8 +8,8 @@ export const PHASES = {
   planning: "Choosing nodes",
   placing: "Reserving memory",
   loading: "Loading the model",
-  queued: "Waiting for other answers",
-  prefill: "Reading the prompt",
+  queued: "Queued behind other requests",
+  prefill: "Processing the prompt",
   repairing: "Choosing other nodes",
 };
 
@@ -77,7 +77,7 @@ export async function ask(body, signal, update) {
     pausedAt = null;
     change({ ...changes, stats: { first, tokens, speed: last - first > 0.2 ? (tokens - 1) / (last - first) : null } });
   }
-  if (!complete) throw new ApiError("The connection ended in the middle of the answer.", 0);
+  if (!complete) throw new ApiError("The connection ended before the response was complete.", 0);
   const spent = last === null ? 0 : last - first;
   return change({
     ...rerouted(answer, names ? finalRoute(body.model, names) : currentRoute(body.model)),

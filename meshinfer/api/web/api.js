@@ -29,7 +29,7 @@ export async function send(method, path, body, signal) {
     response = await fetch(path, options);
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new ApiError("This node does not answer. Is `meshinfer up` still running?", 0);
+    throw new ApiError("This node is not responding. Is `meshinfer up` still running?", 0);
   }
   if (response.ok) return response;
   const content = await response.json().catch(() => null);

@@ -1,4 +1,4 @@
-// "Get a model": one search over the catalogue and the models of other programs, each with whether it fits this mesh.
+// "Download a model": one search over the catalogue and the models of other programs, each with whether it fits this mesh.
 
 import { call } from "./api.js";
 import { Fit } from "./fit.js";
@@ -71,20 +71,20 @@ export function Catalogue() {
   };
   const refused = getting.failure?.error.status < 500 && getting.failure.error.status > 0;
   return html`<section>
-    <h2>Get a model</h2>
+    <h2>Download a model</h2>
     <form class="search" role="search" onSubmit=${submit}>
       <${Icon} name="search" />
       <input type="search" aria-label="Search models" placeholder="Search, or type owner/name" autocapitalize="off" spellcheck=${false} value=${words} onInput=${type} />
-      ${isName && html`<button class="primary" aria-label=${`Get ${name}`} disabled=${getting.busy}><${Icon} name="download" />Get</button>`}
+      ${isName && html`<button class="primary" aria-label=${`Download ${name}`} disabled=${getting.busy}><${Icon} name="download" />Download</button>`}
     </form>
     <${Problem} ...${getting.failure} fix=${refused ? { label: "Show all models", act: () => type({ target: { value: "" } }) } : undefined} />
     <${Problem} ...${listing.failure} />
-    <ul class="offers" aria-label="Models to get">
-      ${others.map((id) => html`<li key=${id}><h3>${shortModel(id)}</h3><div class="row get"><${Pull} model=${id} label="Get" /></div></li>`)}
+    <ul class="offers" aria-label="Models to download">
+      ${others.map((id) => html`<li key=${id}><h3>${shortModel(id)}</h3><div class="row get"><${Pull} model=${id} label="Download" /></div></li>`)}
       ${offers.map((one) => html`<${Offer} key=${one.model_id} model=${one} live=${live} />`)}
     </ul>
     <p class="hint">
-      ${name && !isName && offers.length === 0 ? "Nothing in the list has this name. " : "What fits is estimated from the size. "}
+      ${name && !isName && offers.length === 0 ? "No model in the list matches. " : "What fits is estimated from the size. "}
       <a href=${HUB_SEARCH + encodeURIComponent(name)} target="_blank" rel="noopener noreferrer">Search Hugging Face</a>${" "}
       for more, and paste a model's name or address above.
     </p>
@@ -109,7 +109,7 @@ function Offer({ model, live }) {
     <span class=${`tag ${lacking ? "" : "good"}`}>${lacking ? `Needs ${bytes(lacking)} more memory` : `Fits ${ids.length > 1 ? "across" : "on"} ${where}`}</span>
     <div class="row get">
       ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}
-      <${Pull} model=${model.model_id} label=${model.program ? "Use" : "Get"} spread=${spread} />
+      <${Pull} model=${model.model_id} label=${model.program ? "Use" : "Download"} spread=${spread} />
     </div>
     ${open && html`<${Fit} model=${model} canLoad=${false} onDone=${() => setOpen(false)} />`}
   </li>`;

@@ -84,7 +84,7 @@ export function Chat({ id }) {
       </header>
       ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Print it", act: () => print() }} /></div>`}
       <${Messages} messages=${messages} writing=${writing !== null} again=${() => again()} fix=${fix} begin=${model && begin} edit=${setEdited} />
-      ${edited !== null && html`<p class="hint">You are changing an earlier question. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
+      ${edited !== null && html`<p class="hint">You are editing an earlier message. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
       <${Composer}
         early=${updatedAt === 0}
         disabled=${!model && updatedAt > 0}
@@ -137,7 +137,7 @@ function Conversations({ list, current, open, onClose }) {
       html`<input type="search" aria-label="Search conversations" placeholder="Search" value=${words}
         onInput=${(event) => setWords(event.target.value)} />`
     }
-    ${found.length === 0 && words && html`<p class="empty">No conversation has these words.</p>`}
+    ${found.length === 0 && words && html`<p class="empty">No conversation matches.</p>`}
     <ul>
       ${found.map(
         (one) => html`<li key=${one.id}>
@@ -148,7 +148,7 @@ function Conversations({ list, current, open, onClose }) {
         </li>`,
       )}
     </ul>
-    <p class="hint">Chats are kept in this browser only.</p>
+    <p class="hint">Chats are stored in this browser only.</p>
   </nav>`;
 }
 
@@ -181,8 +181,8 @@ function Messages({ messages, writing, again, fix, begin, edit }) {
         edit=${!writing && message.role === "user" ? () => edit(index) : null}
       />`,
     )}
-    ${isAway && html`<button type="button" class="round to-end" aria-label="To the end" title="To the end" onClick=${toEnd}><${Icon} name="down" /></button>`}
-    <p class="hidden" role="status">${last?.role === "assistant" && (writing ? "The answer is being written." : last.stopped || last.error ? "The answer has stopped." : "The answer is complete.")}</p>
+    ${isAway && html`<button type="button" class="round to-end" aria-label="Scroll to the bottom" title="Scroll to the bottom" onClick=${toEnd}><${Icon} name="down" /></button>`}
+    <p class="hidden" role="status">${last?.role === "assistant" && (writing ? "Generating the response." : last.stopped || last.error ? "The response has stopped." : "The response is complete.")}</p>
   </div>`;
 }
 
@@ -191,12 +191,12 @@ function Welcome({ begin }) {
     <h1>What would you like to know?</h1>
     ${
       begin
-        ? html`<p>Your laptops answer together. Nothing leaves your network.</p>
+        ? html`<p>Your laptops run the model together. Nothing leaves your network.</p>
           <ul>
             ${IDEAS.map((idea) => html`<li><button type="button" onClick=${() => begin({ content: idea })}>${idea}</button></li>`)}
           </ul>`
         : html`<p>There is no model here yet.</p>
-          <a class="button primary" href="#/models"><${Icon} name="download" />Get a model</a>`
+          <a class="button primary" href="#/models"><${Icon} name="download" />Download a model</a>`
     }
   </div>`;
 }

@@ -47,16 +47,16 @@ export function ChatOptions({ options, onChange }) {
   return html`<details class="options" ref=${box}>
     <summary class="quiet" aria-label="Options" title="Options"><${Icon} name="settings" /></summary>
     <div class="card">
-      <label>Instructions for the model
+      <label>System prompt
         <textarea rows="3" dir="auto" value=${options.system ?? ""} placeholder="You answer in one sentence."
           onInput=${set("system")} />
       </label>
-      <label>Temperature: 0 always gives the same answer
-        <input type="number" min="0" max="2" step="0.1" placeholder="as the model suggests" value=${options.temperature ?? ""}
+      <label>Temperature (0 is deterministic)
+        <input type="number" min="0" max="2" step="0.1" placeholder="model default" value=${options.temperature ?? ""}
           onInput=${set("temperature")} />
       </label>
-      <label>Longest answer, in tokens
-        <input type="number" min="1" step="1" placeholder="as many as fit" value=${options.maxTokens ?? ""}
+      <label>Max output tokens
+        <input type="number" min="1" step="1" placeholder="up to the context limit" value=${options.maxTokens ?? ""}
           onInput=${set("maxTokens")} />
       </label>
     </div>

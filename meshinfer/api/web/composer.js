@@ -87,7 +87,7 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
       rows="1"
       dir="auto"
       aria-label="Message"
-      placeholder=${disabled ? "Get a model first" : isOver ? "Drop text files here" : "Write a message"}
+      placeholder=${disabled ? "Download a model first" : isOver ? "Drop text files here" : "Write a message"}
       value=${text}
       onInput=${(event) => setText(event.target.value)}
       onKeyDown=${onKeyDown}

@@ -57,7 +57,7 @@ export function Connect({ id }) {
             ${(ids.length ? ids : [model]).map((id) => html`<option value=${id}>${shortModel(id)}</option>`)}
           </select>
         </label>
-        ${keyNeeded && html`<label>Key in these lines
+        ${keyNeeded && html`<label>API key in these snippets
           <input type="password" autocomplete="current-password" value=${ownKey}
             onInput=${(event) => setOwnKey((typed.key = event.target.value))} />
         </label>`}

@@ -71,7 +71,7 @@ function Operation({ method, path, about, all }) {
           </ul>`}
         ${requestBody && html`<h3>Body</h3><${Content} content=${requestBody.content} all=${all} />`}
         ${Object.entries(responses).map(([status, response]) => html`
-          <h3>${status === "default" ? "Errors" : `Answer ${status}`}</h3>
+          <h3>${status === "default" ? "Errors" : `Response ${status}`}</h3>
           ${response.content ? html`<${Content} content=${response.content} all=${all} />` : html`<span class="type">no content</span>`}`)}
       </div>
     </details>`;

@@ -27,7 +27,7 @@ export const nodeNames = new Set();
 const WORDING = [
   [/--context (\d+)/g, "$1 tokens of context"],
   [/--context/g, "the context"],
-  [/--concurrency/g, "the number of answers at once"],
+  [/--concurrency/g, "the number of parallel requests"],
   // Whole words only: models have names such as `llama-epoch-3`.
   [/(?<!\S)instance [0-9a-f]{16}(?: epoch \d+)?/g, "the model"],
   [/(?<!\S)seat (\d+)/g, (_, index) => `part ${Number(index) + 1}`],

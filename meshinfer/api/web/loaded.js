@@ -46,7 +46,7 @@ function Instance({ instance }) {
   const sessions = Math.max(...instance.seats.map((seat) => seat.sessions ?? 0));
   const [tone, words] = STATES[instance.state];
   const unload = () => {
-    if (sessions > 0 && !confirm(`${count(sessions, "answer")} will end with an error. Unload anyway?`)) return;
+    if (sessions > 0 && !confirm(`${count(sessions, "request")} will end with an error. Unload anyway?`)) return;
     unloading.run(() => call("DELETE", `instance/${instance.instance_id}`));
   };
   const model = instance.model_id;
@@ -61,7 +61,7 @@ function Instance({ instance }) {
     <dl class="facts">
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>
       <${Pool} placement=${instance.placement} />
-      <div><dt>Running answers</dt><dd>${sessions}</dd></div>
+      <div><dt>Running requests</dt><dd>${sessions}</dd></div>
     </dl>
     <${Why} instance=${instance} />
     ${instance.error && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}

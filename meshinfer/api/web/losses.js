@@ -33,7 +33,7 @@ export function Losses() {
   ]);
   const missing = Object.entries(lost).map(([model, ranges]) => {
     const sentence = `No live node has ${layerRanges(ranges)} of ${shortModel(model)}.`;
-    return html`<${Problem} key=${model} error=${{ message: "Start the laptop that had them, or get the model again." }} sentence=${sentence} fix=${getAgain(model, true)} role=${null} />`;
+    return html`<${Problem} key=${model} error=${{ message: "Start the laptop that had them, or download the model again." }} sentence=${sentence} fix=${getAgain(model, true)} role=${null} />`;
   });
   return html`${missing}
     ${

@@ -92,10 +92,10 @@ function Connection() {
   if (connection !== "lost") return null;
   const age = updatedAt ? ` What you see is from ${ago(updatedAt / 1000)}.` : "";
   const message = `Is \`meshinfer up\` still running, and this device in the same network?${age} The page keeps trying.`;
-  return html`<${Problem} error=${{ message }} sentence="This node does not answer." fix=${{ label: "Reconnect", act: reconnect }} />`;
+  return html`<${Problem} error=${{ message }} sentence="This node is not responding." fix=${{ label: "Reconnect", act: reconnect }} />`;
 }
 
-const THEMES = { "": "as the system", light: "light", dark: "dark" };
+const THEMES = { "": "system", light: "light", dark: "dark" };
 
 function Theme() {
   const [theme, setTheme] = useState(() => localStorage.getItem("meshinfer.theme") ?? "");

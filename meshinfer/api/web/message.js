@@ -17,7 +17,7 @@ const LONG_LINES = 16;
 export function Message({ message, writing, again, edit, fix }) {
   if (message.role === "user") {
     return html`<article class="message user" aria-label="You">
-      ${edit && html`<button class="quiet" type="button" aria-label="Change this question" title="Change this question" onClick=${edit}><${Icon} name="edit" /></button>`}
+      ${edit && html`<button class="quiet" type="button" aria-label="Edit this message" title="Edit this message" onClick=${edit}><${Icon} name="edit" /></button>`}
       <div class="said">
         ${(message.files ?? []).map((file) => html`<${File} key=${file.name} file=${file} />`)}
         ${message.content && html`<${Question} text=${message.content} />`}
@@ -25,16 +25,16 @@ export function Message({ message, writing, again, edit, fix }) {
     </article>`;
   }
   const failure = message.error && !writing && { message: message.error, code: message.code };
-  return html`<article class="message assistant" aria-label=${`Answer of ${shortModel(message.model)}`}>
+  return html`<article class="message assistant" aria-label=${`Response from ${shortModel(message.model)}`}>
     ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}.</p>`}
     ${message.reasoning && html`<${Reasoning} message=${message} writing=${writing} />`}
     ${message.content && html`<${Formatted} text=${message.content} />`}
     ${writing && (message.phase || !(message.content || message.reasoning)) && html`<${Waiting} message=${message} />`}
     ${(message.pauses ?? []).map(
       (pause) =>
-        html`<p class="event"><${Icon} name="mesh" />${left(pause.nodes)} in the middle of this answer. It went on after ${seconds(pause.seconds)}.</p>`,
+        html`<p class="event"><${Icon} name="mesh" />${left(pause.nodes)} during this response. It resumed after ${seconds(pause.seconds)}.</p>`,
     )}
-    ${message.unfinished && !writing && html`<p class="event">This answer is not complete. The page was closed, or another tab is still writing it.</p>`}
+    ${message.unfinished && !writing && html`<p class="event">This response is incomplete. The page was closed, or another tab is still generating it.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
     ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${again ? fix : false} retry=${again} />`}
     <${Route} message=${message} />
@@ -91,14 +91,14 @@ function Waiting({ message }) {
   const own = Object.values(requests)
     .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === message.model)
     .sort((one, other) => other.started - one.started)[0];
-  const phase = message.phase || PHASES[own?.phase] || "Waiting for the first word";
+  const phase = message.phase || PHASES[own?.phase] || "Waiting for the first token";
   const done = message.phase ? message.done : (own?.phase_done ?? 0);
   const instance = Object.values(instances).find((one) => one.model_id === message.model);
   const where = instance && phase === PHASES.loading ? ` on ${placesOf(instance)}` : "";
   return html`<div class="waiting">
     <span class="dots" aria-hidden="true"><i /><i /><i /></span>
     <span>
-      ${message.content && html`<strong>${message.isFailover && `${left(lostFrom(message))}. `}The answer goes on in a moment.</strong> `}
+      ${message.content && html`<strong>${message.isFailover && `${left(lostFrom(message))}. `}The response will resume shortly.</strong> `}
       ${phase}${where}${done > 0 ? `: ${percent(done)}` : " …"}
     </span>
     ${done > 0 && html`<progress value=${done} aria-label=${phase} />`}
@@ -114,7 +114,7 @@ function Figures({ message: { stats, model } }) {
   const parts = [
     shortModel(model),
     stats.speed && speed(stats.speed),
-    stats.first !== null && `first word after ${seconds(stats.first)}`,
+    stats.first !== null && `first token after ${seconds(stats.first)}`,
     count(stats.tokens, "token"),
     stats.finish === "length" && "ended at the length limit",
   ];

@@ -36,7 +36,7 @@ export function beginPull(model, spread = false) {
 /** The fix for a model whose files are missing or damaged. The panel Models shows how it goes. */
 export function getAgain(model, spread = false) {
   const show = () => (location.hash = "#/models");
-  return { label: "Get it again", act: () => beginPull(model, spread).then(show, show) };
+  return { label: "Download it again", act: () => beginPull(model, spread).then(show, show) };
 }
 
 /** A button that gets a model from another node, or from the hub. While it is on the way, its progress. */
@@ -69,7 +69,7 @@ export function Pull({ model, label, spread }) {
     )}
     ${pull && !pull.failure && html`<${Progress} pull=${pull} onCancel=${pause} stop="Pause" />`}
     ${!pull && html`<button type="button" onClick=${begin} aria-label=${`${next} ${shortModel(model)}`}><${Icon} name="download" />${next}</button>`}
-    ${half && html`<button type="button" class="quiet" onClick=${forget}><${Icon} name="trash" />Delete what has arrived</button>`}
+    ${half && html`<button type="button" class="quiet" onClick=${forget}><${Icon} name="trash" />Delete the partial download</button>`}
     ${failure ? html`<${Problem} ...${failure} model=${model} />` : pull?.failure && html`<${Failed} pull=${pull} retry=${begin} dismiss=${() => act("DELETE", path(model))} />`}
   `;
 }

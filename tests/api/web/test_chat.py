@@ -75,10 +75,10 @@ def test_a_person_sees_the_loading_and_that_an_answer_goes_on_after_a_loss(
         expect(answer.get_by_text("Loading the model")).to_be_visible()
         expect(answer.get_by_role("progressbar")).to_have_attribute("value", "0.5")
         node.run(load.set)
-        expect(answer.get_by_text("A node left. The answer goes on in a moment.")).to_be_visible()
+        expect(answer.get_by_text("A node left. The response will resume shortly.")).to_be_visible()
         node.run(pace.set)
         expect(answer.get_by_text("one two")).to_be_visible()
-        expect(answer.get_by_text("A node left in the middle of this answer. It went on after")).to_be_visible()
+        expect(answer.get_by_text("A node left during this response. It resumed after")).to_be_visible()
 
 
 def test_a_pause_for_memory_blames_no_node(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -88,7 +88,7 @@ def test_a_pause_for_memory_blames_no_node(start_node: Callable[..., Any], open_
     with open_page(node) as page:
         _ask(page, "hello")
         answer = page.get_by_role("article").last
-        expect(answer.locator("strong")).to_have_text("The answer goes on in a moment.")
+        expect(answer.locator("strong")).to_have_text("The response will resume shortly.")
         node.run(pace.set)
         expect(answer.get_by_text("one two")).to_be_visible()
         expect(answer).not_to_contain_text("left")
@@ -116,7 +116,7 @@ def test_a_question_can_be_changed(start_node: Callable[..., Any], open_page: Ca
     with open_page(node) as page:
         _ask(page, "first question")
         expect(page.get_by_text("fine")).to_be_visible()
-        page.get_by_role("button", name="Change this question").click()
+        page.get_by_role("button", name="Edit this message").click()
         expect(page.get_by_label("Message", exact=True)).to_have_value("first question")
         _ask(page, "better question")
         expect(page.get_by_text("fine")).to_be_visible()
@@ -162,7 +162,7 @@ def test_a_long_chat_goes_on_and_its_answers_keep_their_laptops(
         expect(page.get_by_label("Message", exact=True)).to_have_value("x" * 5000)
         for count in (1, 2):
             _ask(page, "x" * 2500)
-            expect(page.get_by_text("first word after")).to_have_count(count)
+            expect(page.get_by_text("first token after")).to_have_count(count)
             expect(page.get_by_role("button", name="Send")).to_be_visible()
         page.reload()
         answer = page.get_by_role("article").last
@@ -177,7 +177,7 @@ def test_full_storage_has_a_button_that_makes_space(start_node: Callable[..., An
     with open_page(node) as page:
         page.evaluate(FILL_STORAGE)
         _ask(page, "hello")
-        expect(page.get_by_text("first word after")).to_be_visible()
+        expect(page.get_by_text("first token after")).to_be_visible()
         page.get_by_role("alert").get_by_role("button", name="Delete the oldest chats").click()
         expect(page.get_by_role("alert")).to_have_count(0)
         page.reload()
@@ -271,7 +271,7 @@ def test_options_survive_news_that_arrive_while_they_are_typed(
     node = start_node()
     with open_page(node) as page:
         page.get_by_label("Options").click()
-        for count, (label, text) in enumerate({"Instructions": "hello", "Temperature": "0.05"}.items(), start=4):
+        for count, (label, text) in enumerate({"System prompt": "hello", "Temperature": "0.05"}.items(), start=4):
             page.get_by_label(label).press_sequentially(text[:-1])
             node.run(lambda name: node.backend.set_card(name, name=name), f"12D3KooWFake{count}")
             expect(page.get_by_text(f"{count} nodes")).to_be_visible()

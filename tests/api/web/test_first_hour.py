@@ -178,7 +178,7 @@ def watch_a_program(page: Page, agent: RunningAgent) -> None:
     headers = {"Authorization": f"Bearer {KEY}"}
     with httpx.stream("POST", f"{agent.url}/v1/completions", json=body, headers=headers, timeout=60, trust_env=False):
         expect(page.get_by_role("listitem").filter(has_text="python-httpx")).to_contain_text("tokens/s")
-    expect(page.get_by_role("region", name="Last requests")).to_contain_text("python-httpx")
+    expect(page.get_by_role("region", name="Recent requests")).to_contain_text("python-httpx")
     expect(page.get_by_text("secret")).to_have_count(0)
 
 
@@ -199,5 +199,5 @@ def lose_the_other_node(page: Page, agent: RunningAgent) -> None:
 
 def lose_this_node(page: Page, agent: RunningAgent) -> None:
     agent.kill()
-    expect(page.get_by_role("alert")).to_contain_text("This node does not answer.")
+    expect(page.get_by_role("alert")).to_contain_text("This node is not responding.")
     expect(page.get_by_role("alert")).to_contain_text("What you see is from")

@@ -105,7 +105,7 @@ def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(
         # The page's words for options of the command line.
         say = "async (text) => [(await import('./page/html.js')).said(text)].flat().join('')"
         assert page.evaluate(say, "lower --context or --concurrency") == (
-            "Lower the context or the number of answers at once"
+            "Lower the context or the number of parallel requests"
         )
         assert page.evaluate(say, "It would fit with --context 2048.") == "It would fit with 2048 tokens of context."
         assert page.evaluate(say, "seat 0 of instance 0123456789abcdef epoch 2") == "Part 1 of the model"
@@ -134,13 +134,13 @@ def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..
         expect(page.get_by_text("laptop-1: 25 % · 1.00 GiB of 4.00 GiB · 32.0 MiB/s, 96 s left")).to_be_visible()
         page.get_by_role("button", name="Cancel").click()
         expect(page.get_by_text("laptop-1: 25 %")).to_have_count(0)
-        page.get_by_role("button", name="Get Llama-3.2-1B-Instruct-4bit").click()
+        page.get_by_role("button", name="Download Llama-3.2-1B-Instruct-4bit").click()
         expect(page.get_by_text("50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
         page.get_by_role("button", name="Pause").click()
         page.get_by_role("button", name="Continue Llama").click()
         page.get_by_role("button", name="Pause").click()
-        page.get_by_role("button", name="Delete what has arrived").click()
-        expect(page.get_by_role("button", name="Get Llama-3.2-1B-Instruct-4bit")).to_be_visible()
+        page.get_by_role("button", name="Delete the partial download").click()
+        expect(page.get_by_role("button", name="Download Llama-3.2-1B-Instruct-4bit")).to_be_visible()
         assert node.backend.half == set()
         page.get_by_label("Search models").fill("owner/another")
         page.keyboard.press("Enter")
@@ -155,7 +155,7 @@ def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open
     node = start_node(memory_bytes=2 * GIB)
     with open_page(node, "#/models") as page:
         offers, search = (
-            page.get_by_role("list", name="Models to get").locator("li"),
+            page.get_by_role("list", name="Models to download").locator("li"),
             page.get_by_label("Search models"),
         )
         search.fill("Llama")
@@ -166,7 +166,7 @@ def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name="big", memory_usable_bytes=64 * GIB))
         expect(offers).to_contain_text("Fits on big")
         search.fill(MARKUP)
-        expect(page.get_by_text("Nothing in the list has this name.")).to_be_visible()
+        expect(page.get_by_text("No model in the list matches.")).to_be_visible()
 
 
 def test_a_model_of_another_program_is_offered_first(
@@ -176,7 +176,7 @@ def test_a_model_of_another_program_is_offered_first(
     snapshot.mkdir(parents=True)
     (snapshot / "pocket-Q4_0.gguf").write_bytes(b"GGUF")
     with open_page(start_node(), "#/models") as page:
-        first = page.get_by_role("list", name="Models to get").locator("li").first
+        first = page.get_by_role("list", name="Models to download").locator("li").first
         expect(first).to_contain_text("already here, in Hugging Face cache")
         first.get_by_role("button", name="Use pocket").click()
         expect(page.get_by_role("button", name="Delete pocket")).to_be_visible()
@@ -188,7 +188,7 @@ def test_a_failed_pull_has_a_button_that_tries_again(start_node: Callable[..., A
     node = start_node()
     node.backend.script = Script(fail=PeerLost("the hub does not answer", do="check the connection"))
     with open_page(node, "#/models") as page:
-        page.get_by_role("button", name="Get Qwen3-0.6B-4bit").click()
+        page.get_by_role("button", name="Download Qwen3-0.6B-4bit").click()
         expect(page.get_by_role("alert").get_by_text("Check the connection")).to_be_hidden()
         again = page.get_by_role("alert").get_by_role("button", name="Try again")
         expect(again).to_be_visible()
@@ -271,7 +271,7 @@ def test_requests_of_every_program_are_shown_while_they_run_and_after(
         expect(running).to_contain_text("python-httpx")
         expect(running).to_contain_text("1 out")
         node.run(pace.set)
-        row = page.get_by_role("region", name="Last requests").get_by_role("row").last
+        row = page.get_by_role("region", name="Recent requests").get_by_role("row").last
         expect(row).to_contain_text("complete")
         expect(row).to_contain_text("7 out")
         expect(row).to_contain_text("laptop-0, laptop-1 and laptop-2")
@@ -291,7 +291,7 @@ def test_the_lines_for_a_client_have_this_nodes_address_and_model(
         expect(lines).to_contain_text(f"{node.url}/v1")
         expect(lines).to_contain_text("fake/tiny")
         expect(lines).to_contain_text("YOUR_API_KEY")
-        page.get_by_label("Key in these lines").fill("a'b\"c")
+        page.get_by_label("API key in these snippets").fill("a'b\"c")
         expect(lines).to_contain_text('api_key="a\'b\\"c"')
         page.get_by_label("Client").select_option("curl")
         expect(lines).to_contain_text("Bearer a'\\''b\"c'")
@@ -328,7 +328,7 @@ def test_a_lost_node_is_told_with_the_age_of_what_is_shown(
     with open_page(node, "#/mesh") as page:
         expect(page.get_by_text("3 nodes")).to_be_visible()
         node.stop()
-        expect(page.get_by_role("alert")).to_contain_text("This node does not answer.")
+        expect(page.get_by_role("alert")).to_contain_text("This node is not responding.")
         expect(page.get_by_role("alert")).to_contain_text("What you see is from")
         expect(page.locator(".picture .node")).to_have_count(len(NODE_IDS))
 
