@@ -31,17 +31,15 @@ from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.auth import Guard, require_key
 from meshinfer.api.backend import Backend
-from meshinfer.api.errors import drop_tracebacks, headers_of, status_of
+from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.inference import InferenceApi
 from meshinfer.api.models import ModelsApi
 from meshinfer.api.ollama.models import OllamaModelsApi
 from meshinfer.api.page import PageApi
-from meshinfer.api.protocols import error_body
-from meshinfer.api.routing import Paths, not_found, options_response, wrong_method
+from meshinfer.api.routing import Paths, error_response, not_found, options_response, wrong_method
 from meshinfer.api.server import PATIENCE_SECONDS, serve_connections
 from meshinfer.api.sign_in import SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
-from meshinfer.api.sse import to_json
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
 from meshinfer.text.library import TextLibrary
@@ -98,9 +96,9 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *PageApi().routes(),
     ]
     handlers: dict[Any, Callable[[Request, Exception], Awaitable[Response]]] = {
-        MeshinferError: _answer_error,
-        HTTPException: _answer_http_exception,
-        Exception: _answer_bug,
+        MeshinferError: _handle_error,
+        HTTPException: _handle_http_exception,
+        Exception: _handle_bug,
     }
     inner = Starlette(routes=routes, exception_handlers=handlers)
     return Guard(Paths(_Counted(inner, routes, metrics)), settings, new_request_id=partial(secrets.token_hex, 16))
@@ -175,34 +173,29 @@ class _Counted:
         await self._app(scope, receive, counting)
 
 
-def _respond(request: Request, error: MeshinferError, status: int | None = None) -> Response:
-    body = to_json(error_body(request.url.path, error))
-    return Response(body, status or status_of(error), headers_of(error), media_type="application/json")
-
-
-async def _answer_error(request: Request, error: Exception) -> Response:
+async def _handle_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, MeshinferError)
     drop_tracebacks(error)
-    return _respond(request, error)
+    return error_response(request.url.path, error)
 
 
-async def _answer_http_exception(request: Request, error: Exception) -> Response:
+async def _handle_http_exception(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     if error.status_code == HTTPStatus.NOT_FOUND:
-        return _respond(request, not_found(request, error))
+        return error_response(request.url.path, not_found(request, error))
     if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:
         wrong, allowed = wrong_method(request)
         if wrong is None:
             return options_response(allowed)
-        response = _respond(request, wrong)
+        response = error_response(request.url.path, wrong)
         response.headers["allow"] = allowed
         return response
-    response = _respond(request, BadInput(error.detail), error.status_code)
+    response = error_response(request.url.path, BadInput(error.detail), error.status_code)
     response.headers.update(error.headers or {})
     return response
 
 
-async def _answer_bug(request: Request, error: Exception) -> Response:
+async def _handle_bug(request: Request, error: Exception) -> Response:
     """The server logs the traceback. The client only learns that there was an error."""
     del error
-    return _respond(request, MeshinferError("internal error", do="see the log of this node"))
+    return error_response(request.url.path, MeshinferError("internal error", do="see the log of this node"))

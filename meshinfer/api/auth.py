@@ -39,11 +39,11 @@ from meshinfer.api.cors import (
     own_origins,
     parse_host,
 )
-from meshinfer.api.errors import Forbidden, NotAllowed, headers_of, status_of
+from meshinfer.api.errors import Forbidden, NotAllowed
 from meshinfer.api.page import PREFIX
-from meshinfer.api.protocols import KEY_HEADERS, error_body
+from meshinfer.api.protocols import KEY_HEADERS
+from meshinfer.api.routing import error_response
 from meshinfer.api.sign_in import SignInCookies
-from meshinfer.api.sse import to_json
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
 
@@ -94,7 +94,7 @@ class Guard:
         self._hosts = frozenset(map(parse_host, settings.allow_hosts))
         self._cookies = SignInCookies(settings.api_key)
         self._new_request_id = new_request_id
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
         """The rejections that were already logged."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -125,10 +125,8 @@ class Guard:
         if error is None:
             return await self._app(scope, receive, send_with_id)
         if isinstance(error, Forbidden):
-            self._tell(str(error))
-        body = to_json(error_body(scope["path"], error))
-        response = Response(body, status_of(error), headers_of(error), media_type="application/json")
-        return await response(scope, receive, send_with_id)
+            self._log_once(str(error))
+        return await error_response(scope["path"], error)(scope, receive, send_with_id)
 
     def objection(self, headers: Headers, path: str) -> MeshinferError | None:
         """The error for a request that is rejected; None if it is allowed."""
@@ -146,10 +144,10 @@ class Guard:
             return error
         return None if self._cookies.is_signed_in(headers, at=origin) else self._wrong_origin(headers)
 
-    def _tell(self, refusal: str) -> None:
+    def _log_once(self, refusal: str) -> None:
         """Log a rejection, once: browsers and desktop apps do not show its text to their users."""
-        if refusal not in self._told and len(self._told) < MOST_TOLD:
-            self._told.add(refusal)
+        if refusal not in self._logged and len(self._logged) < MOST_TOLD:
+            self._logged.add(refusal)
             _log.warning("refused a request: %s", refusal)
 
     def _wrong_host(self, headers: Headers) -> MeshinferError | None:

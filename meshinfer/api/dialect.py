@@ -10,6 +10,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
+from meshinfer.api.errors import openai_body
+from meshinfer.api.sse import CONTENT_TYPE, comment, data_event, to_json
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.text.completion import TextDelta
@@ -176,10 +178,13 @@ class Choice:
 
 
 class Dialect(Protocol):
-    """Encodes the response to one request in one protocol. Stateful: call its methods in the order of events."""
+    """Encodes the response to one request in one protocol. Stateful: call its methods in the order of events.
+
+    Subclasses inherit the framing of OpenAI's API: server-sent events, comments as heartbeats, and its error body.
+    """
 
     stream: bool
-    content_type: str
+    content_type: str = CONTENT_TYPE
     """Content type of a stream."""
 
     def begin(self, usage: Usage) -> bytes:
@@ -187,7 +192,8 @@ class Dialect(Protocol):
 
         A heartbeat may come earlier, while the model is being loaded.
         """
-        ...
+        del usage
+        return b""
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes: ...
 
@@ -199,9 +205,10 @@ class Dialect(Protocol):
 
     def failed(self, error: MeshinferError) -> bytes:
         """The end of a failed stream. Clients must be able to tell it from a complete one."""
-        ...
+        return data_event(openai_body(error))  # without [DONE], which means that the response is complete
 
-    def sign_of_life(self, waiting: Waiting | None) -> bytes: ...
+    def sign_of_life(self, waiting: Waiting | None) -> bytes:
+        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
 
     def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
         """The body of a response that is not streamed."""
@@ -209,7 +216,7 @@ class Dialect(Protocol):
 
     def error_body(self, error: MeshinferError) -> bytes:
         """The body of an error response."""
-        ...
+        return to_json(openai_body(error))
 
 
 GenerationEvent = TextPiece | Ended | Waiting | MeshinferError | Literal["complete"]

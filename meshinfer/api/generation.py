@@ -273,9 +273,8 @@ class Generation:
                                 loaded_at = trio.current_time()
                             await report.send(event)
                             continue
-                    if (
-                        echo
-                    ):  # not earlier: the first text also sends the HTTP status, and an error could not change it then
+                    # Not earlier: the first text also sends the HTTP status, and an error could not change it then.
+                    if echo:
                         await report.send(TextPiece(index, TextDelta(echo)))
                         echo = ""
                     if delta:

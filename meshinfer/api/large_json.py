@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from typing import Any
 
 from pydantic_core import from_json
@@ -130,7 +131,7 @@ class _Parser:
             case "{":
                 return self._object(depth)
             case "[":
-                return self._array(depth)
+                return [self._value(depth + 1) for _ in self._entries("]")]
             case _:
                 return self._simple()
 
@@ -156,24 +157,9 @@ class _Parser:
         self._at += 1
         return join_in_steps(pieces)
 
-    def _array(self, depth: int) -> list[Any]:
-        self._enter()
-        values: list[Any] = []
-        if self._next() == "]":
-            self._at += 1
-            return values
-        while True:
-            values.append(self._value(depth + 1))
-            if self._ends("]"):
-                return values
-
     def _object(self, depth: int) -> dict[str, Any]:
-        self._enter()
         values: dict[str, Any] = {}
-        if self._next() == "}":
-            self._at += 1
-            return values
-        while True:
+        for _ in self._entries("}"):
             if self._next() != '"':
                 raise self._error("key must be a string")
             key = self._text()
@@ -183,23 +169,22 @@ class _Parser:
             values[key] = self._value(depth + 1)
             if len(values) > MAX_KEYS:
                 raise TooManyValues(f"more than {MAX_KEYS} keys in one object")
-            if self._ends("}"):
-                return values
+        return values
 
-    def _enter(self) -> None:
-        """Read the bracket that opens a list or an object."""
-        self._at += 1
+    def _entries(self, closing: str) -> Iterator[None]:
+        """Read the brackets and commas of a list or an object. Yields at each entry, which the caller reads."""
         self._containers += 1
         if self._containers > MAX_CONTAINERS:
             raise TooManyValues(f"more than {MAX_CONTAINERS} lists and objects")
-
-    def _ends(self, bracket: str) -> bool:
-        """Read a comma or `bracket`; True for the latter."""
-        found = self._next()
-        if found not in (",", bracket):
-            raise self._error(f"expected `,` or `{bracket}`")
         self._at += 1
-        return found == bracket
+        if self._next() != closing:
+            yield
+            while (found := self._next()) != closing:
+                if found != ",":
+                    raise self._error(f"expected `,` or `{closing}`")
+                self._at += 1
+                yield
+        self._at += 1
 
     def _error(self, what: str) -> ValueError:
         return ValueError(f"{what} at byte {self._at + 1}")

@@ -11,15 +11,15 @@ from typing import Any, TypeVar
 import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry
+from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.spec.endpoints import described
-from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import KNOWN, not_in_mesh, parse_model_name
+from meshinfer.models.catalogue import KNOWN, not_in_mesh
 
 _Fact = TypeVar("_Fact")
 
@@ -47,7 +47,7 @@ async def facts_in_time(
     return found
 
 
-class ModelsApi:
+class ModelsApi(Endpoints):
     """GET /v1/models, /v1/models/{id} and /models."""
 
     def __init__(self, backend: Backend, started: int) -> None:
@@ -55,14 +55,7 @@ class ModelsApi:
         self._backend = backend
         self._started = started
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("/v1/models", self._list),
-            Route("/v1/models/{model_id:path}", self._one),
-            Route("/models", self._catalogue),
-        ]
-
-    @described(answer=ModelsAnswer)
+    @route("GET", "/v1/models", answer=ModelsAnswer)
     async def _list(self, request: Request) -> Response:
         """The models of the mesh, for clients of OpenAI and Anthropic."""
         del request
@@ -70,20 +63,17 @@ class ModelsApi:
         contexts = await self._contexts(held)
         return await json_made_in_thread(lambda: self._page(held, contexts))
 
-    @described(answer=ModelAnswer)
+    @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
-        try:
-            model_id = parse_model_name(request.path_params["model_id"])
-        except BadInput as error:  # an invalid name counts as an unknown model
-            raise UnknownModel(error.what, expected=error.expected, do="GET /v1/models lists all models") from None
+        model_id = model_id_of(request.path_params["model_id"])
         held = self._backend.models()
         for entry in held:
             if entry.model_id == model_id:
                 return JSONResponse(self._public(entry, await self._contexts([entry])))
         raise not_in_mesh(model_id, (entry.model_id for entry in held))
 
-    @described(answer=CatalogueAnswer)
+    @route("GET", "/models", answer=CatalogueAnswer)
     async def _catalogue(self, request: Request) -> Response:
         """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
         del request

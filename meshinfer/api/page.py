@@ -18,11 +18,10 @@ from importlib.resources.abc import Traversable
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.clients import page_module
-from meshinfer.api.spec.endpoints import described
+from meshinfer.api.routing import Endpoints, route
 
 OLLAMA_GREETING = "Ollama is running"
 """What clients of Ollama's API look for at `/`. Browsers ask for HTML."""
@@ -60,7 +59,7 @@ class _File:
     compressed: bytes
 
 
-class PageApi:
+class PageApi(Endpoints):
     """GET / and the page's files. Programs get a greeting instead of the page."""
 
     def __init__(self, backend: Backend | None = None) -> None:
@@ -76,22 +75,23 @@ class PageApi:
             named = self._files[name].content.replace(b'="page/', f'="page/{self._folder}'.encode())
             self._files[name] = _file(named, "html")
 
-    def routes(self) -> list[Route]:
-        return [Route("/", self._index), Route("/docs", self._docs), Route(PREFIX + "{name:path}", self._file)]
-
-    @described(media_types=("text/html", "text/plain"))
+    @route("GET", "/", media_types=("text/html", "text/plain"))
     async def _index(self, request: Request) -> Response:
         """The web UI, if the client accepts HTML; a greeting for clients of Ollama otherwise."""
         if "text/html" not in request.headers.get("accept", ""):
             return PlainTextResponse(OLLAMA_GREETING, headers={"cache-control": "no-cache", "vary": "accept"})
         return self._document(request, "index.html")
 
-    @described(media_types=("text/html",))
+    @route("GET", "/docs", media_types=("text/html",))
     async def _docs(self, request: Request) -> Response:
         """A page that displays the API reference."""
         return self._document(request, "docs.html")
 
-    @described(media_types=("text/html", "text/css", "text/javascript", "image/svg+xml", "text/plain"))
+    @route(
+        "GET",
+        PREFIX + "{name:path}",
+        media_types=("text/html", "text/css", "text/javascript", "image/svg+xml", "text/plain"),
+    )
     async def _file(self, request: Request) -> Response:
         """A file of the page."""
         name = request.path_params["name"]

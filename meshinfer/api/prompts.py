@@ -105,10 +105,8 @@ def _to_continue(
         if not token_ids:
             raise BadParameter("prompt", "'prompt' is empty", expected="a text for this model to continue")
         return Prompt(token_ids, prompt if echo else "")
-    for token_id in prompt:
-        if token_id >= vocab_size:
-            raise BadParameter("prompt", f"'prompt' has token {token_id}", expected=f"token ids below {vocab_size}")
-    return Prompt(prompt, _text_of(prompt, model) if echo else "")
+    _check_ids(prompt, "prompt", vocab_size)
+    return Prompt(prompt, model.prompt_text(prompt) if echo else "")
 
 
 def _encode(text: str, model: TextSide, most_tokens: int) -> tuple[int, ...]:
@@ -118,10 +116,10 @@ def _encode(text: str, model: TextSide, most_tokens: int) -> tuple[int, ...]:
     return token_ids[1:] if added and token_ids[:2] == added * 2 else token_ids
 
 
-def _text_of(token_ids: tuple[int, ...], model: TextSide) -> str:
-    """The text of a prompt, with the names of special tokens."""
-    texts = (model.token_text(token_id) for token_id in token_ids)
-    return b"".join(data or name.encode() for name, data in texts).decode("utf-8", "replace")
+def _check_ids(token_ids: tuple[int, ...], param: str, vocab_size: int) -> None:
+    for token_id in token_ids:
+        if token_id >= vocab_size:
+            raise BadParameter(param, f"'{param}' has token {token_id}", expected=f"token ids below {vocab_size}")
 
 
 def exact_prompt_ids(prompt: ExactPrompt, model: TextSide, vocab_size: int, seed: int) -> tuple[int, ...]:
@@ -133,11 +131,7 @@ def exact_prompt_ids(prompt: ExactPrompt, model: TextSide, vocab_size: int, seed
     Raises:
         BadParameter: a given id is not in the vocabulary.
     """
-    for token_id in prompt.token_ids:
-        if token_id >= vocab_size:
-            raise BadParameter(
-                "prompt_ids", f"'prompt_ids' has token {token_id}", expected=f"token ids below {vocab_size}"
-            )
+    _check_ids(prompt.token_ids, "prompt_ids", vocab_size)
     return prompt.token_ids or _random_ids(prompt.random_tokens, model, min(vocab_size, model.vocab_size), seed)
 
 

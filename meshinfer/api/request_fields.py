@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from difflib import get_close_matches
 from functools import lru_cache
 from typing import Annotated, Any
@@ -53,10 +53,16 @@ def _whole(number: Any) -> Any:
     return int(number) if isinstance(number, float) and number.is_integer() else number
 
 
+ModelName = Annotated[str, Field(min_length=1, max_length=256)]
 Int = Annotated[int, BeforeValidator(_whole)]
 
 TokenLimit = Annotated[Int, Field(gt=-(2**31), lt=2**31)]
 """Negative numbers stand for "no limit"."""
+
+
+def positive_limit(tokens: int | None) -> int | None:
+    """Clients send -1 for "no limit" and 0 for "not set"."""
+    return tokens if tokens is not None and tokens > 0 else None
 
 
 def _stops(stop: Any) -> Any:
@@ -72,6 +78,16 @@ StopStrings = Annotated[_StopList, BeforeValidator(_stops, json_schema_input_typ
 def without_nulls(value: Mapping[str, Any]) -> dict[str, Any]:
     """`value` without null fields, because null means absent."""
     return {key: item for key, item in value.items() if item is not None}
+
+
+def with_parsed_messages(given: dict[str, Any], parse: Callable[[int, Any], Any]) -> dict[str, Any]:
+    """`given` with `parse(index, message)` for each of its `messages`: one by one, so that other threads run in between."""
+    messages = given.get("messages")
+    if not isinstance(messages, list):
+        return given
+    if len(messages) > MAX_MESSAGES:
+        raise BadParameter("messages", f"'messages' has {len(messages)} entries", expected=f"at most {MAX_MESSAGES}")
+    return {**given, "messages": [parse(index, message) for index, message in enumerate(messages)]}
 
 
 def refuse_misspelt(
@@ -174,6 +190,11 @@ def parsed_arguments(text: str) -> Any:
         return parse_in_steps(encode_in_steps(text))
     except ValueError:
         return text
+
+
+def template_call(call_id: str, name: str, arguments: Any) -> dict[str, Any]:
+    """An entry of `tool_calls` in a message for the chat template."""
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
 def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[str, Any]:

@@ -11,6 +11,7 @@ responses that are not streamed.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -26,8 +27,8 @@ from meshinfer.api.spec.endpoints import JSON
 from meshinfer.api.sse import to_json
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.config import Settings
-from meshinfer.text.completion import TextDelta, ToolCall
-from meshinfer.wire.requests import Generated, Waiting
+from meshinfer.text.completion import TextDelta
+from meshinfer.wire.requests import Waiting
 
 FAREWELL_SECONDS = 60.0
 """Time for the client to receive what is already generated. A laptop takes up to half a minute to switch Wi-Fi networks."""
@@ -61,9 +62,9 @@ class GenerationResponse:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
                 # Unbuffered, so that a client that does not read stops its own generation.
-                report, happenings = trio.open_memory_channel[GenerationEvent](0)
+                report, events = trio.open_memory_channel[GenerationEvent](0)
                 nursery.start_soon(self._generate, report, nursery.cancel_scope)
-                await (self._stream if self._dialect.stream else self._whole)(happenings, out)
+                await (self._stream if self._dialect.stream else self._whole)(events, out)
                 nursery.cancel_scope.cancel()
         except MeshinferError as error:
             await out.fail(error)
@@ -75,7 +76,7 @@ class GenerationResponse:
         dropped = self._generation.usage.dropped_messages
         return {"x-meshinfer-dropped-messages": str(dropped)} if dropped else {}
 
-    async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], answer: trio.CancelScope) -> None:
+    async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], scope: trio.CancelScope) -> None:
         """Run the generation. The last report is `complete` or a MeshinferError."""
         try:
             with self._in_flight.hold(self._request_id, self._generation):
@@ -83,73 +84,58 @@ class GenerationResponse:
                 self._generation.progress.end(last)
         except QueueFull as full:
             last = full
-        answer.deadline = trio.current_time() + FAREWELL_SECONDS
+        scope.deadline = trio.current_time() + FAREWELL_SECONDS
         await report.send(last)
 
-    async def _stream(self, happenings: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
+    async def _stream(self, events: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
         silence = self._settings.api_first_token_wait_seconds
         waiting: Waiting | None = None
         begun = False
         deadline = trio.current_time() + silence
         while True:
-            happening = await _receive_before(happenings, deadline)
-            if happening is None:
+            event = await _receive_before(events, deadline)
+            if event is None:
                 await out.write(self._dialect.sign_of_life(waiting))
-            elif isinstance(happening, Waiting):
-                news = waiting is None or happening.phase != waiting.phase
-                waiting = happening
-                if not (out.begun and news):
+            elif isinstance(event, Waiting):
+                is_new_phase = waiting is None or event.phase != waiting.phase
+                waiting = event
+                if not (out.begun and is_new_phase):
                     continue
                 # The client learns the reason for a pause when it starts: a failover, or loading after it.
                 await out.write(self._dialect.sign_of_life(waiting))
-            elif isinstance(happening, MeshinferError):
-                if self._streams_context_error and isinstance(happening, ContextExceeded):
+            elif isinstance(event, MeshinferError):
+                if self._streams_context_error and isinstance(event, ContextExceeded):
                     await out.write(self._dialect.begin(self._generation.usage))
-                return await out.fail(happening)
-            elif happening == "complete":
+                return await out.fail(event)
+            elif event == "complete":
                 await out.write(self._dialect.complete(self._generation.usage))
                 return await out.end()
             else:
                 start = b"" if begun else self._dialect.begin(self._generation.usage)
                 begun = True
-                if isinstance(happening, TextPiece):
+                if isinstance(event, TextPiece):
                     waiting = None
                     assert self._generation.model is not None
-                    await out.write(start + self._dialect.piece(happening, self._generation.model))
+                    await out.write(start + self._dialect.piece(event, self._generation.model))
                 else:
-                    await out.write(start + self._dialect.ended(happening))
+                    await out.write(start + self._dialect.ended(event))
             if out.begun:  # an event may have written nothing, such as reasoning that the client does not want
                 deadline = out.written_at + self._settings.api_heartbeat_seconds
 
-    async def _whole(self, happenings: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
-        texts: dict[int, list[str]] = {}
-        reasoning: dict[int, list[str]] = {}
-        tool_calls: dict[int, list[ToolCall]] = {}
-        tokens: dict[int, list[Generated]] = {}
+    async def _whole(self, events: trio.MemoryReceiveChannel[GenerationEvent], out: _Out) -> None:
+        deltas: defaultdict[int, list[TextDelta]] = defaultdict(list)
         ends: dict[int, Ended] = {}
         while True:
-            happening = await happenings.receive()
-            if isinstance(happening, MeshinferError):
-                return await out.fail(happening)
-            if happening == "complete":
+            event = await events.receive()
+            if isinstance(event, MeshinferError):
+                return await out.fail(event)
+            if event == "complete":
                 break
-            if isinstance(happening, TextPiece):
-                texts.setdefault(happening.index, []).append(happening.delta.text)
-                reasoning.setdefault(happening.index, []).append(happening.delta.reasoning)
-                tokens.setdefault(happening.index, []).extend(happening.delta.tokens)
-                tool_calls.setdefault(happening.index, []).extend(happening.delta.tool_calls)
-            elif isinstance(happening, Ended):
-                ends[happening.index] = happening
-        choices: list[Choice] = []
-        for index, end in sorted(ends.items()):
-            text = "".join(texts.get(index, []))
-            delta = TextDelta(
-                text,
-                tuple(tokens.get(index, [])),
-                "".join(reasoning.get(index, [])),
-                tuple(tool_calls.get(index, [])),
-            )
-            choices.append(Choice(text, delta, end.reason, end.stop, end.timing))
+            if isinstance(event, TextPiece):
+                deltas[event.index].append(event.delta)
+            elif isinstance(event, Ended):
+                ends[event.index] = event
+        choices = [_choice(deltas[index], end) for index, end in sorted(ends.items())]
         model = self._generation.model
         assert model is not None
         usage = self._generation.usage
@@ -158,12 +144,22 @@ class GenerationResponse:
         return await out.whole(self._dialect.whole(choices, usage, model))
 
 
+def _choice(deltas: list[TextDelta], end: Ended) -> Choice:
+    whole = TextDelta(
+        "".join(delta.text for delta in deltas),
+        tuple(token for delta in deltas for token in delta.tokens),
+        "".join(delta.reasoning for delta in deltas),
+        tuple(call for delta in deltas for call in delta.tool_calls),
+    )
+    return Choice(whole.text, whole, end.reason, end.stop, end.timing)
+
+
 async def _receive_before(
-    happenings: trio.MemoryReceiveChannel[GenerationEvent], deadline: float
+    events: trio.MemoryReceiveChannel[GenerationEvent], deadline: float
 ) -> GenerationEvent | None:
     """The next report, or None at `deadline`. A timeout loses no report."""
     with trio.move_on_at(deadline):
-        return await happenings.receive()
+        return await events.receive()
     return None
 
 

@@ -1,4 +1,4 @@
-"""Normalises request paths, and lists the available routes if none matches.
+"""Declares routes, normalises request paths, and lists the available routes if none matches.
 
 Base URLs are typed by hand and joined to paths by clients, so the same route is asked for in several spellings:
 
@@ -13,7 +13,8 @@ Base URLs are typed by hand and joined to paths by clients, so the same route is
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import Any, TypeVar
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -21,12 +22,41 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshinfer.api.errors import MethodNotAllowed, NotFound
+from meshinfer.api.errors import MethodNotAllowed, NotFound, headers_of, status_of
+from meshinfer.api.protocols import error_body
+from meshinfer.api.spec.endpoints import JSON, described
+from meshinfer.api.sse import to_json
+from meshinfer.base.errors import MeshinferError
+
+_Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
 
 _WITHOUT_VERSION = frozenset(("/chat/completions", "/completions", "/messages", "/messages/count_tokens", "/responses"))
 
 
 _PREFIXES = frozenset(("v1", "api"))
+
+
+def route(method: str, *paths: str, **facts: Any) -> Callable[[_Endpoint], _Endpoint]:
+    """Decorate a method of `Endpoints` that serves these paths. `facts` are the fields of its `Description`."""
+
+    def mark(endpoint: _Endpoint) -> _Endpoint:
+        endpoint.__dict__["served"] = [(method, path) for path in paths]
+        return described(**facts)(endpoint)
+
+    return mark
+
+
+class Endpoints:
+    """A group of endpoints."""
+
+    def routes(self) -> list[Route]:
+        """The routes of the methods with `@route`, in the order of their definition. The first one that matches wins."""
+        return [
+            Route(path, getattr(self, name), methods=[method])
+            for owner in reversed(type(self).__mro__)
+            for name, member in vars(owner).items()
+            for method, path in getattr(member, "served", ())
+        ]
 
 
 class Paths:
@@ -52,6 +82,11 @@ def corrected(path: str) -> str:
     if clean in ("/v1/tokenize", "/v1/detokenize"):
         return clean.removeprefix("/v1")
     return f"/v1{clean}" if clean in _WITHOUT_VERSION else clean
+
+
+def error_response(path: str, error: MeshinferError, status: int | None = None) -> Response:
+    """The response for an error, in the format of the protocol that `path` belongs to."""
+    return Response(to_json(error_body(path, error)), status or status_of(error), headers_of(error), JSON)
 
 
 def not_found(request: Request, error: HTTPException) -> NotFound:

@@ -27,13 +27,12 @@ from collections.abc import Callable
 from starlette.datastructures import Headers
 from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
-from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.body import read_json_object
 from meshinfer.api.cors import forwarded, host_name, own_origins
 from meshinfer.api.errors import NotAllowed
-from meshinfer.api.spec.endpoints import described
+from meshinfer.api.routing import Endpoints, route
 from meshinfer.config import Settings
 
 SIGN_IN_PATH = "/page/sign-in"
@@ -105,20 +104,14 @@ class _SignInBody(TypedDict, total=False):
     link: str
 
 
-class SignInApi:
+class SignInApi(Endpoints):
     """The routes with which a browser signs in and out."""
 
     def __init__(self, settings: Settings) -> None:
         self._key = settings.api_key.encode()
         self._cookies = SignInCookies(settings.api_key)
 
-    def routes(self) -> list[Route]:
-        return [
-            Route(SIGN_IN_PATH, self._sign_in, methods=["POST"]),
-            Route("/page/sign-out", self._sign_out, methods=["POST"]),
-        ]
-
-    @described(body=_SignInBody, status=204, media_types=())
+    @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
     async def _sign_in(self, request: Request) -> Response:
         """Sign a browser in, with the API key or the secret of a one-time link."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
@@ -134,7 +127,7 @@ class SignInApi:
         cookie = self._cookies.new_cookie(host_name(request.headers.get("host", "")), _page_origin(request))
         return self._with_cookie(request, cookie, COOKIE_SECONDS)
 
-    @described(status=204, media_types=())
+    @route("POST", "/page/sign-out", status=204, media_types=())
     async def _sign_out(self, request: Request) -> Response:
         """Sign a browser out."""
         return self._with_cookie(request, "", 0)

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import (
-    Annotated,
-    Any,
-    NotRequired,  # pydantic needs these before Python 3.12
-    TypeVar,
-)
+from typing import Annotated, Any, NotRequired, TypeVar
 
 import trio
-from pydantic import Field, ValidationError
+from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.routing import Route
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.backend import Backend
@@ -27,8 +21,8 @@ from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
 from meshinfer.api.request_fields import Int, Tolerant, model_id_of, refuse_misspelt, without_nulls
 from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.spec.endpoints import described
-from meshinfer.api.validation import bad_parameter
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.validation import validated
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.text.interface import TextSide
@@ -81,19 +75,13 @@ class _Text(TypedDict):
 _Parsed = TypeVar("_Parsed", bound=_Body)
 
 
-class TokenisingApi:
+class TokenisingApi(Endpoints):
     """Converts between text and tokens. The model need not be loaded."""
 
     def __init__(self, backend: Backend, settings: Settings, library: TextLibrary) -> None:
         self._backend, self._settings, self._library = backend, settings, library
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("/tokenize", self._tokenize, methods=["POST"]),
-            Route("/detokenize", self._detokenize, methods=["POST"]),
-        ]
-
-    @described(body=_TokenizeBody, answer=_Tokens)
+    @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:
         """The tokens of a text or a conversation."""
         body, model_id, model = await self._read(request, _TokenizeBody)
@@ -107,7 +95,7 @@ class TokenisingApi:
 
         return await json_made_in_thread(answer)
 
-    @described(body=_DetokenizeBody, answer=_Text)
+    @route("POST", "/detokenize", body=_DetokenizeBody, answer=_Text)
     async def _detokenize(self, request: Request) -> Response:
         """The text of tokens, with special tokens by name."""
         body, model_id, model = await self._read(request, _DetokenizeBody)
@@ -137,10 +125,7 @@ class TokenisingApi:
 def _parse(body: Mapping[str, Any], kind: type[_Parsed]) -> _Parsed:
     given = without_nulls(body)
     refuse_misspelt(given, kind.model_fields)
-    try:
-        return kind.model_validate(given)
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    return validated(kind, given)
 
 
 def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide) -> tuple[int, ...]:

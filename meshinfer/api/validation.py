@@ -5,13 +5,17 @@ Only numbers and short strings are quoted. For longer values the error gives onl
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from typing import Any, TypeVar
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.sse import to_json
+from meshinfer.base.errors import BadInput
+
+_Model = TypeVar("_Model", bound=BaseModel)
 
 SHOWN_CHARACTERS = 32
 """Maximum length of a quoted value: enough for the name of a model or a role."""
@@ -42,9 +46,26 @@ _EXPECTED: Mapping[str, str] = {
     "string_too_long": "at most {max_length}",
     "too_short": "at least {min_length}",
     "too_long": "at most {max_length}",
-    # Raised by `openai.chat`, with a description of its own.
+    # Raised by `request_fields.join_parts`, with a description of its own.
     "part": "text parts, and no others",
 }
+
+
+def validated(model: type[_Model], fields: Any, inside: str = "") -> _Model:
+    """`fields` as an instance of `model`. Raises the error of `bad_parameter`."""
+    try:
+        return model.model_validate(fields)
+    except ValidationError as error:
+        raise bad_parameter(error, inside) from None
+
+
+@contextmanager
+def as_parameter(param: str) -> Generator[None]:
+    """Report invalid input inside this context as an error of the field `param`."""
+    try:
+        yield
+    except BadInput as error:
+        raise BadParameter(param, error.what, expected=error.expected, do=error.do) from None
 
 
 def bad_parameter(error: ValidationError, inside: str = "") -> BadParameter:

@@ -19,6 +19,7 @@ Many templates drop a later system message without an error. That counts as a re
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -94,6 +95,22 @@ def for_template(message: Mapping[str, Any], *, knows_developer: bool) -> Messag
     return out
 
 
+def with_json_arguments(message: Mapping[str, Any]) -> Message:
+    """`message` with the arguments of its tool calls as JSON text. Most templates get them as objects."""
+    out = dict(message)
+    if out.get("tool_calls"):
+        out["tool_calls"] = [
+            {**call, "function": {**function, "arguments": _json(function.get("arguments", {}))}}
+            for call in out["tool_calls"]
+            if (function := call["function"])
+        ]
+    return out
+
+
+def _json(arguments: Any) -> str:
+    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
+
+
 def text_of(content: Any) -> str:
     """The text of a message's content: a string, a list of parts, or null."""
     if isinstance(content, str):
@@ -116,15 +133,11 @@ def _part_text(part: Any) -> str:
 def _arrangements(forms: Sequence[list[Message]]) -> Iterator[list[Message]]:
     seen: list[list[Message]] = []
     for start in (start for form in forms for start in (form, _one_text_before_calls(form))):
-        for arrange in (_same, _system_first, _alternating, _system_in_user):
+        for arrange in (list, _system_first, _alternating, _system_in_user):
             arranged = arrange(start)
             if arranged not in seen:
                 seen.append(arranged)
                 yield arranged
-
-
-def _same(messages: list[Message]) -> list[Message]:
-    return messages
 
 
 def _system_first(messages: list[Message]) -> list[Message]:

@@ -119,8 +119,12 @@ class TextSide:
         """Whether the prompt ends with the marker before reasoning, so that the completion begins inside."""
         if self.reasoning_markers is None:
             return False
-        end = b"".join(data or name.encode() for name, data in map(self.token_text, prompt_ids[-_MARKER_TOKENS:]))
-        return end.decode("utf-8", "replace").rstrip().endswith(self.reasoning_markers[0])
+        return self.prompt_text(prompt_ids[-_MARKER_TOKENS:]).rstrip().endswith(self.reasoning_markers[0])
+
+    def prompt_text(self, token_ids: Sequence[int]) -> str:
+        """The text of a prompt, with the names of special tokens."""
+        texts = map(self.token_text, token_ids)
+        return b"".join(data or name.encode() for name, data in texts).decode("utf-8", "replace")
 
     def detokeniser(self, *, continues: bool = False) -> Detokeniser:
         """A new detokenizer, for one completion."""

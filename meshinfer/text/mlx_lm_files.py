@@ -9,7 +9,6 @@ MLX, which the agent never does, so only the one file or function is run.
 from __future__ import annotations
 
 import ast
-import json
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +20,7 @@ from types import ModuleType
 from typing import Any, Protocol, cast
 
 from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.text.conversation import with_json_arguments
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _ARGUMENTS = ("enable_thinking", "thinking_mode", "drop_thinking")
@@ -84,7 +84,7 @@ class FunctionTemplate:
         given = {name: value for name, value in (template_arguments or {}).items() if name in _ARGUMENTS}
         try:
             return self._apply(
-                [_with_json(message) for message in messages], add_generation_prompt=True, tools=tools, **given
+                [with_json_arguments(message) for message in messages], add_generation_prompt=True, tools=tools, **given
             )
         except (AssertionError, NotImplementedError, TypeError, ValueError, LookupError, AttributeError) as error:
             raise BadInput(
@@ -180,19 +180,3 @@ def _source_path(folder: str, name: str) -> Path | None:
         if path.is_file():
             return path
     return None
-
-
-def _with_json(message: Mapping[str, Any]) -> dict[str, Any]:
-    """`message` with the arguments of its tool calls as JSON. Jinja templates get them as objects."""
-    out = dict(message)
-    if out.get("tool_calls"):
-        out["tool_calls"] = [
-            {**call, "function": {**function, "arguments": _json(function.get("arguments", {}))}}
-            for call in out["tool_calls"]
-            if (function := call["function"])
-        ]
-    return out
-
-
-def _json(arguments: Any) -> str:
-    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Any
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 
 from meshinfer.api.dialect import (
     AnswerEnd,
@@ -28,15 +28,13 @@ from meshinfer.api.dialect import (
     Timing,
     Usage,
 )
-from meshinfer.api.errors import BadParameter, openai_body
-from meshinfer.api.request_fields import Int, model_id_of
+from meshinfer.api.errors import BadParameter
+from meshinfer.api.request_fields import Int, ModelName, model_id_of, without_nulls
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import BenchResult
-from meshinfer.api.sse import CONTENT_TYPE, DONE, comment, data_event, to_json
-from meshinfer.api.validation import bad_parameter
-from meshinfer.base.errors import MeshinferError
+from meshinfer.api.sse import DONE, data_event, to_json
+from meshinfer.api.validation import validated
 from meshinfer.text.interface import TextSide
-from meshinfer.wire.requests import Waiting
 
 MAX_PROMPT_TOKENS = 2**22
 """The limit of `wire.records.OpenSession`."""
@@ -47,7 +45,7 @@ class BenchBody(BaseModel):
 
     model_config = ConfigDict(extra="forbid", strict=True, frozen=True, hide_input_in_errors=True)
 
-    model: Annotated[str, Field(min_length=1, max_length=256)]
+    model: ModelName
     prompt_tokens: Annotated[Int, Field(ge=1, le=MAX_PROMPT_TOKENS)] | None = None
     """Use this many random tokens."""
     prompt_ids: (
@@ -74,10 +72,7 @@ def parse_bench(body: Mapping[str, Any]) -> BenchBody:
     Raises:
         BadParameter: a field is wrong, missing or unknown. The error names the first one.
     """
-    try:
-        parsed = BenchBody.model_validate({key: value for key, value in body.items() if value is not None})
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    parsed = validated(BenchBody, without_nulls(body))
     if (parsed.prompt_tokens is None) == (parsed.prompt_ids is None):
         raise BadParameter(
             "prompt_tokens", "a request needs exactly one prompt", expected="'prompt_tokens' or 'prompt_ids'"
@@ -93,7 +88,6 @@ def to_exact_ask(body: BenchBody) -> GenerationInput:
     """
     return GenerationInput(
         model_id=model_id_of(body.model),
-        messages=(),
         max_new_tokens=body.output_tokens,
         seed=body.seed,
         sampling={"temperature": body.temperature},
@@ -109,20 +103,12 @@ def adapt_bench(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Generatio
     return to_exact_ask(parsed), BenchDialect(parsed)
 
 
-class BenchDialect:
+class BenchDialect(Dialect):
     """Encodes the response to one measurement."""
-
-    content_type = CONTENT_TYPE
 
     def __init__(self, body: BenchBody) -> None:
         self.stream = body.stream
         self._ended: Ended | None = None
-
-    # --- streamed -------------------------------------------------------------------------------
-
-    def begin(self, usage: Usage) -> bytes:
-        del usage
-        return b""
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         del model
@@ -136,21 +122,10 @@ class BenchDialect:
         assert self._ended is not None
         return data_event(_result(usage, self._ended.reason, self._ended.timing)) + DONE
 
-    def failed(self, error: MeshinferError) -> bytes:
-        return data_event(openai_body(error))
-
-    def sign_of_life(self, waiting: Waiting | None) -> bytes:
-        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
-
-    # --- whole ----------------------------------------------------------------------------------
-
     def whole(self, choices: list[Choice], usage: Usage, model: TextSide) -> bytes:
         del model
         (choice,) = choices
         return to_json(_result(usage, choice.reason, choice.timing))
-
-    def error_body(self, error: MeshinferError) -> bytes:
-        return to_json(openai_body(error))
 
 
 def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:

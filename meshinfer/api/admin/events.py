@@ -18,14 +18,14 @@ from collections.abc import AsyncGenerator
 import trio
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
-from starlette.routing import Route
 
 import meshinfer
 from meshinfer.api.admin.live_state import State, difference, live_state
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend
-from meshinfer.api.spec.endpoints import EVENTS, described
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.api.sse import CONTENT_TYPE, data_event
 
 LOOK_SECONDS = 0.5
@@ -34,16 +34,13 @@ time, so waiting for a change signal would not reduce the work."""
 HEARTBEAT_SECONDS = 5.0
 
 
-class EventsApi:
+class EventsApi(Endpoints):
     """GET /events."""
 
     def __init__(self, backend: Backend, requests: RecentRequests, *, key_needed: bool) -> None:
         self._backend, self._requests, self._key_needed = backend, requests, key_needed
 
-    def routes(self) -> list[Route]:
-        return [Route("/events", self._events)]
-
-    @described(media_types=(EVENTS,))
+    @route("GET", "/events", media_types=(EVENTS,))
     async def _events(self, request: Request) -> Response:
         """The state of the mesh, then each change with its reason."""
         del request

@@ -5,33 +5,29 @@ from __future__ import annotations
 import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.backend import Backend
-from meshinfer.api.spec.endpoints import described
+from meshinfer.api.routing import Endpoints, route
 
 # Time limit for the readiness check. Load balancers usually wait 5 s.
 READY_SECONDS = 2.0
 
 
-class HealthApi:
+class HealthApi(Endpoints):
     """GET /healthz (the event loop runs), /readyz (the node can generate), /metrics."""
 
     def __init__(self, backend: Backend, metrics: Metrics) -> None:
         self._backend = backend
         self._metrics = metrics
 
-    def routes(self) -> list[Route]:
-        return [Route("/healthz", self._health), Route("/readyz", self._ready), Route("/metrics", self._text)]
-
-    @described(answer=dict[str, str])
+    @route("GET", "/healthz", answer=dict[str, str])
     async def _health(self, request: Request) -> Response:
         """200 while the event loop runs."""
         del request
         return JSONResponse({"status": "ok"})
 
-    @described(answer=dict[str, str], others={503: dict[str, str]})
+    @route("GET", "/readyz", answer=dict[str, str], others={503: dict[str, str]})
     async def _ready(self, request: Request) -> Response:
         """200 if this node can generate; 503 with a reason if not."""
         del request
@@ -41,7 +37,7 @@ class HealthApi:
         body = {"status": "ready"} if ready else {"status": "not ready", "reason": why}
         return JSONResponse(body, 200 if ready else 503)
 
-    @described(media_types=("text/plain",))
+    @route("GET", "/metrics", media_types=("text/plain",))
     async def _text(self, request: Request) -> Response:
         """Prometheus metrics."""
         del request

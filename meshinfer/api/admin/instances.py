@@ -13,11 +13,10 @@ from dataclasses import asdict, replace
 from typing import Annotated, Any, Literal, NotRequired
 
 import trio
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.admin.models import take_found_model
@@ -47,12 +46,11 @@ from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.generation import usual_context
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.models import entry_to_json
-from meshinfer.api.request_fields import node_named
+from meshinfer.api.request_fields import ModelName, node_named, without_nulls
 from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.spec.endpoints import described
-from meshinfer.api.validation import bad_parameter, what_is
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.validation import as_parameter, validated, what_is
 from meshinfer.base.errors import (
-    BadInput,
     DeadlineExceeded,
     MeshinferError,
     NoRoom,
@@ -99,13 +97,13 @@ class _PlaceOptions(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True, protected_namespaces=())
 
-    model_id: Annotated[str, Field(min_length=1, max_length=256)]
+    model_id: ModelName
     context: Annotated[int, Field(ge=1, lt=2**31)] | None = None
     concurrency: Annotated[int, Field(ge=1, le=4096)] | None = None
     prompt_tokens: Annotated[int, Field(ge=1, lt=2**31)] | None = None
     output_tokens: Annotated[int, Field(ge=1, lt=2**31)] | None = None
     objective: Objective | None = None
-    draft: Annotated[str, Field(min_length=1, max_length=256)] | None = None
+    draft: ModelName | None = None
     """A draft model for speculative decoding: a small model with the same vocabulary."""
     strategy: Strategy | None = None
     """Only placements of this kind: `pipeline` parallelism, `tensor` parallelism, or a `hybrid` of both."""
@@ -140,7 +138,7 @@ class _WithPlacement(TypedDict):
     remember: NotRequired[bool]
 
 
-class ControlApi:
+class ControlApi(Endpoints):
     """GET /node_id, /topology and /state; previews; instances."""
 
     def __init__(self, backend: Backend, settings: Settings) -> None:
@@ -150,34 +148,19 @@ class ControlApi:
         """By id: the placements of the latest previews. Their ids depend on all options, so a client that has only an id
         could not find them again."""
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("/node_id", self._node_id),
-            Route("/topology", self._topology),
-            Route("/topology/losses", self._losses),
-            Route("/state", self._state),
-            Route("/instance/previews", self._previews),
-            Route("/instance/previews/latest", self._latest),
-            Route("/instance", self._instances, methods=["GET"]),
-            Route("/instance", self._place, methods=["POST"]),
-            Route("/instance/{instance_id}", self._instance, methods=["GET"]),
-            Route("/instance/{instance_id}", self._delete, methods=["DELETE"]),
-            Route("/loads/{model_id:path}", self._forget, methods=["DELETE"]),
-        ]
-
-    @described(answer=str)
+    @route("GET", "/node_id", answer=str)
     async def _node_id(self, request: Request) -> Response:
         """The id of this node."""
         del request
         return JSONResponse(self._backend.node_id)
 
-    @described(answer=TopologyAnswer)
+    @route("GET", "/topology", answer=TopologyAnswer)
     async def _topology(self, request: Request) -> Response:
         """Live nodes and the links between them."""
         del request
         return await json_made_in_thread(self._backend.topology().to_json)
 
-    @described(answer=LossesAnswer)
+    @route("GET", "/topology/losses", answer=LossesAnswer)
     async def _losses(self, request: Request) -> Response:
         """By node, the models and instances that would be lost with it; and the layers that no live node has."""
         del request
@@ -186,7 +169,7 @@ class ControlApi:
             lambda: {"losses": losses_to_json(found.of_nodes), "lost_layers": layers_to_json(found.lost_layers)}
         )
 
-    @described(answer=StateAnswer)
+    @route("GET", "/state", answer=StateAnswer)
     async def _state(self, request: Request) -> Response:
         """Everything that this node knows about the mesh, without prompts and secrets."""
         del request
@@ -202,7 +185,7 @@ class ControlApi:
             }
         )
 
-    @described(answer=PreviewsAnswer, query=_PreviewQuery)
+    @route("GET", "/instance/previews", answer=PreviewsAnswer, query=_PreviewQuery)
     async def _previews(self, request: Request) -> Response:
         """Every placement of a model with its prediction, and every refusal."""
         query = _query_to_object(request.query_params)
@@ -226,32 +209,21 @@ class ControlApi:
             }
         )
 
-    @described(answer=LatestPlacements)
+    @route("GET", "/instance/previews/latest", answer=LatestPlacements)
     async def _latest(self, request: Request) -> Response:
         """Placements that this node has shown in previews, the latest last."""
         del request
         placements = list(self._shown.values())
         return await json_made_in_thread(lambda: {"placements": [placement_to_json(each) for each in placements]})
 
-    @described(answer=InstancesAnswer)
+    @route("GET", "/instance", answer=InstancesAnswer)
     async def _instances(self, request: Request) -> Response:
         """All instances, with the state of each seat."""
         del request
         found = self._backend.instances()
         return await json_made_in_thread(lambda: {"instances": [instance_to_json(instance) for instance in found]})
 
-    @described(answer=InstanceAnswer)
-    async def _instance(self, request: Request) -> Response:
-        """An instance, with the state of each seat."""
-        named = request.path_params["instance_id"]
-        for instance in self._backend.instances():
-            if instance.instance_id == named:
-                return JSONResponse(instance_to_json(instance))
-        raise UnknownInstance(
-            f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
-        )
-
-    @described(answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
+    @route("POST", "/instance", answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
     async def _place(self, request: Request) -> Response:
         """Place a model: as the planner chooses, or as in a preview."""
         body = await read_json_object(request, min(_MAX_BODY_BYTES, self._settings.api_body_limit_bytes))
@@ -275,7 +247,18 @@ class ControlApi:
             await self._backend.remember(place)
         return JSONResponse(instance_to_json(instance), 201, {"location": f"/instance/{instance.instance_id}"})
 
-    @described(answer=DeletedInstance)
+    @route("GET", "/instance/{instance_id}", answer=InstanceAnswer)
+    async def _instance(self, request: Request) -> Response:
+        """An instance, with the state of each seat."""
+        named = request.path_params["instance_id"]
+        for instance in self._backend.instances():
+            if instance.instance_id == named:
+                return JSONResponse(instance_to_json(instance))
+        raise UnknownInstance(
+            f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
+        )
+
+    @route("DELETE", "/instance/{instance_id}", answer=DeletedInstance)
     async def _delete(self, request: Request) -> Response:
         """Free an instance's memory on all nodes."""
         deleted = await self._backend.delete(InstanceId(request.path_params["instance_id"]))
@@ -288,7 +271,7 @@ class ControlApi:
             }
         )
 
-    @described(answer=ForgottenLoad)
+    @route("DELETE", "/loads/{model_id:path}", answer=ForgottenLoad)
     async def _forget(self, request: Request) -> Response:
         """Do not load a model again after a restart of this node, and forget the options of its load."""
         model_id = ModelId(request.path_params["model_id"])
@@ -430,11 +413,8 @@ def _query_to_object(query: QueryParams) -> dict[str, Any]:
     return value
 
 
-def _parse_options(value: dict[str, Any]) -> _PlaceOptions:
-    try:
-        return _PlaceOptions.model_validate({key: item for key, item in value.items() if item is not None})
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+def _parse_options(given: dict[str, Any]) -> _PlaceOptions:
+    return validated(_PlaceOptions, without_nulls(given))
 
 
 def _resolve(topology: Topology, named: Sequence[str], param: str) -> tuple[NodeId, ...]:
@@ -456,10 +436,8 @@ def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list
 
 
 def _parse_model(text: str, param: str, held: Sequence[ModelId]) -> ModelId:
-    try:
+    with as_parameter(param):
         return parse_model_name(mesh_name(text, held))
-    except BadInput as error:
-        raise BadParameter(param, error.what, expected=error.expected, do=error.do) from None
 
 
 def _parse_layers(text: str) -> int:
@@ -470,14 +448,10 @@ def _parse_layers(text: str) -> int:
 
 
 def _parse_rate(text: str | None) -> float | None:
-    try:
+    with as_parameter("download_rate"):
         return None if text is None else parse_rate(text)
-    except BadInput as error:
-        raise BadParameter("download_rate", error.what, expected=error.expected) from None
 
 
 def _parse_memory(text: str) -> int:
-    try:
+    with as_parameter("memory_limits"):
         return min(parse_bytes(text), 2**63 - 1)
-    except BadInput as error:
-        raise BadParameter("memory_limits", error.what, expected=error.expected, do=error.do) from None

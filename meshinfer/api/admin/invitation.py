@@ -9,30 +9,26 @@ import segno
 import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from meshinfer.api.admin.schemas import InvitationAnswer
 from meshinfer.api.auth import is_loopback
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import Forbidden
-from meshinfer.api.spec.endpoints import described
+from meshinfer.api.routing import Endpoints, route
 from meshinfer.config import Settings
 from meshinfer.transport.addresses import dialable_hosts, format_address
 from meshinfer.transport.mesh_key import JoinCode
 from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 
-class InvitationApi:
+class InvitationApi(Endpoints):
     """POST /invitation."""
 
     def __init__(self, backend: Backend, settings: Settings) -> None:
         self._backend = backend
         self._open_to_all = settings.api_without_key and not is_loopback(settings.api_host)
 
-    def routes(self) -> list[Route]:
-        return [Route("/invitation", self._invite, methods=["POST"])]
-
-    @described(answer=InvitationAnswer)
+    @route("POST", "/invitation", answer=InvitationAnswer)
     async def _invite(self, request: Request) -> Response:
         """The code, the command for another machine, and that command as the rows of a QR code."""
         del request

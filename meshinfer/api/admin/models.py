@@ -18,16 +18,12 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import (
-    Any,
-    NotRequired,  # pydantic needs these before Python 3.12
-)
+from typing import Any, NotRequired
 
 import trio
 from pydantic import BaseModel
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.admin.progress_lines import ProgressLines
@@ -38,7 +34,8 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, NotFound
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.request_fields import node_named
-from meshinfer.api.spec.endpoints import JSON, LINES, described
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
@@ -83,28 +80,17 @@ class _CancelQuery(BaseModel):
     """Name or id of the node that pulls; this one if it is left out."""
 
 
-class PullingApi:
-    """The routes above."""
+class PullingApi(Endpoints):
+    """Pulls and deletes models."""
 
     def __init__(self, backend: Backend, settings: Settings) -> None:
         self._backend, self._settings = backend, settings
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("/models/pull", self._pull, methods=["POST"]),
-            Route("/models/found", self._found),
-            Route("/pulls", self._list),
-            Route("/pulls/{model:path}", self._cancel, methods=["DELETE"]),
-            Route("/models/{model:path}", self._delete, methods=["DELETE"]),
-        ]
-
-    @described(body=_PullBody, media_types=(JSON, LINES), others={202: PullAnswer})
+    @route("POST", "/models/pull", body=_PullBody, media_types=(JSON, LINES), others={202: PullAnswer})
     async def _pull(self, request: Request) -> Any:
         """Pull a model to this node, from another node or the hub; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
-        name = body.get("model")
-        if not isinstance(name, str):
-            raise BadParameter("model", what_is("model", name), expected="the name of a model")
+        name = model_name(body.get("model"))
         background, spread = _flag(body, "background"), _flag(body, "spread")
         model_id = model_to_pull(self._backend, name)
         if background:
@@ -112,7 +98,7 @@ class PullingApi:
             return JSONResponse(pull_json(pull), 202)
         return follow_pull(self._backend, model_id, self._settings, spread=spread)
 
-    @described(answer=_FoundAnswer)
+    @route("GET", "/models/found", answer=_FoundAnswer)
     async def _found(self, request: Request) -> Response:
         """The models that Ollama, LM Studio and the hub's cache hold on this node, and that the mesh does not have."""
         del request
@@ -123,13 +109,13 @@ class PullingApi:
             {"found": [{name: getattr(each, name) for name in fields} for each in found if each.model_id not in held]}
         )
 
-    @described(answer=PullsAnswer)
+    @route("GET", "/pulls", answer=PullsAnswer)
     async def _list(self, request: Request) -> Response:
         """The running pulls, and those in the background that failed."""
         del request
         return JSONResponse({"pulls": [pull_json(pull) for pull in self._backend.pulls.all()]})
 
-    @described(answer=CancelledPull, query=_CancelQuery)
+    @route("DELETE", "/pulls/{model:path}", answer=CancelledPull, query=_CancelQuery)
     async def _cancel(self, request: Request) -> Response:
         """Cancel a pull. Pulling again continues where it stopped."""
         model_id = parse_model_name(request.path_params["model"])
@@ -142,12 +128,19 @@ class PullingApi:
             )
         return JSONResponse({"model_id": model_id, "cancelled": True})
 
-    @described(answer=DeletedModel)
+    @route("DELETE", "/models/{model:path}", answer=DeletedModel)
     async def _delete(self, request: Request) -> Response:
         """Delete a model's files from this node."""
         model_id = parse_model_name(request.path_params["model"])
         await delete_model(self._backend, model_id)
         return JSONResponse({"model_id": model_id, "deleted": True})
+
+
+def model_name(given: Any) -> str:
+    """The field `model` of a body. Raises BadParameter if it is not a string."""
+    if not isinstance(given, str):
+        raise BadParameter("model", what_is("model", given), expected="the name of a model")
+    return given
 
 
 def _flag(body: dict[str, Any], name: str) -> bool:
@@ -260,21 +253,16 @@ class _FetchBody(TypedDict):
     model: str
 
 
-class FetchingApi:
+class FetchingApi(Endpoints):
     """The route that copies models between nodes."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
 
-    def routes(self) -> list[Route]:
-        return [Route("/models/fetch", self._fetch, methods=["POST"])]
-
-    @described(module="fetching", body=_FetchBody, media_types=(JSON, LINES))
+    @route("POST", "/models/fetch", module="fetching", body=_FetchBody, media_types=(JSON, LINES))
     async def _fetch(self, request: Request) -> ProgressLines:
         """Copy a model's files from other nodes to this one; the response streams the progress."""
-        body = await read_json_object(request, _MAX_BODY_BYTES)
-        if not isinstance(name := body.get("model"), str):
-            raise BadParameter("model", what_is("model", name), expected="the name of a model")
+        name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
         await take_found_model(self._backend, name)
         model_id = parse_model_name(mesh_name(name, (entry.model_id for entry in self._backend.models())))
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status

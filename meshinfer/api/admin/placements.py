@@ -8,8 +8,7 @@ from typing import Any
 import msgspec
 
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.validation import what_is
-from meshinfer.base.errors import BadInput
+from meshinfer.api.validation import as_parameter, what_is
 from meshinfer.base.ids import parse_model_id
 from meshinfer.topology.placement import DIRECT, MAX_SEATS, ChannelKind, Placement, Strategy
 
@@ -47,13 +46,11 @@ def placement_from_json(value: Any) -> Placement:
         placement = msgspec.convert(fields, Placement, strict=True)
     except msgspec.ValidationError as error:
         raise BadParameter("placement", f"not a placement: {error}", do="post the placement of a preview") from error
-    try:
+    with as_parameter("placement"):
         parse_model_id(placement.model_id)
         if placement.draft:
             parse_model_id(placement.draft)
         placement.validate()
-    except BadInput as error:
-        raise BadParameter("placement", error.what, expected=error.expected, do=error.do) from error
     if claimed is not None and claimed != placement.placement_id:
         raise BadParameter(
             "placement.placement_id",

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import (
-    Any,
-    Literal,
-    NotRequired,  # pydantic needs these before Python 3.12
-)
+from typing import Any, Literal, NotRequired
 
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from meshinfer.api.backend import ModelEntry, RunnerEntry
 from meshinfer.models.catalogue import KnownModel

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.request_fields import text_field
+from meshinfer.api.request_fields import template_call, text_field
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.long_text import join_in_steps
 
@@ -108,8 +108,8 @@ def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
             case "redacted_thinking":
                 pass  # only Anthropic can read it
             case "tool_use":
-                function = {"name": text_field(block, "name", path), "arguments": block.get("input") or {}}
-                calls.append({"id": text_field(block, "id", path), "type": "function", "function": function})
+                name = text_field(block, "name", path)
+                calls.append(template_call(text_field(block, "id", path), name, block.get("input") or {}))
             case _:
                 texts.append(_text(block, path))
     out: dict[str, Any] = {"role": "assistant", "content": join_in_steps(texts)}

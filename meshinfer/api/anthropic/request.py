@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field, TypeAdapter, ValidationError, WithJsonSchema
+from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema
 
 from meshinfer.api.anthropic.conversation import template_messages
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
@@ -19,6 +19,7 @@ from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, Reques
 from meshinfer.api.errors import UnsupportedParameter
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
+    ModelName,
     StopStrings,
     TextContent,
     TokenLimit,
@@ -31,7 +32,7 @@ from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, 
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import bad_parameter
+from meshinfer.api.validation import validated
 
 # Fields that would change the response and are not supported.
 _NOT_SERVED: Mapping[str, str] = {
@@ -83,7 +84,7 @@ _MESSAGE = {
 class MessagesBody(Tolerant, SamplingOptions):
     """The supported fields of the request body. Messages, system prompt and tools are checked when they are converted."""
 
-    model: Annotated[str, Field(min_length=1, max_length=256)]
+    model: ModelName
     messages: Annotated[
         list[Annotated[dict[str, Any], WithJsonSchema(_MESSAGE)]], Field(min_length=1, max_length=MAX_MESSAGES)
     ]
@@ -137,10 +138,7 @@ def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
         if given.get(name):
             raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
     refuse_misspelt(given, MessagesBody.model_fields, foreign=_FOREIGN)
-    try:
-        return MessagesBody.model_validate(given)
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    return validated(MessagesBody, given)
 
 
 def to_input(body: MessagesBody) -> GenerationInput:

@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from meshinfer.api.anthropic.conversation import SIGNATURE, signature_with
-from meshinfer.api.dialect import AnswerEnd, Choice, Ended, TextPiece, Usage
+from meshinfer.api.dialect import AnswerEnd, Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import anthropic_body
 from meshinfer.api.request_fields import parsed_arguments
-from meshinfer.api.sse import CONTENT_TYPE, to_json, typed_event
+from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import ToolCall
 from meshinfer.text.interface import TextSide
@@ -23,10 +23,8 @@ PING = typed_event({"type": "ping"})
 """Clients skip it, also before `message_start`."""
 
 
-class MessagesDialect:
+class MessagesDialect(Dialect):
     """Encodes the response to one request for a message."""
-
-    content_type = CONTENT_TYPE
 
     def __init__(self, request_id: str, model: str, *, stream: bool, max_tokens: int | None, thoughts: str) -> None:
         """`thoughts`: `none`, `omitted` (only in the signature) or anything else: shown."""

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import (
-    Any,
-    NotRequired,  # pydantic needs these before Python 3.12
-)
+from typing import Any, NotRequired
 
 import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
-from typing_extensions import TypedDict
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.models import delete_model, follow_pull, model_to_pull, take_found_model
+from meshinfer.api.admin.models import delete_model, follow_pull, model_name, model_to_pull, take_found_model
 from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
-from meshinfer.api.errors import BadParameter, ollama_body
+from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 - a public name of this module
 from meshinfer.api.models import facts_in_time
@@ -26,8 +22,8 @@ from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
-from meshinfer.api.spec.endpoints import JSON, LINES, described
-from meshinfer.api.validation import what_is
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
@@ -55,31 +51,20 @@ class _PullBody(_NamedModel):
     stream: NotRequired[bool | None]
 
 
-class OllamaModelsApi:
+class OllamaModelsApi(Endpoints):
     """Everything below `/api` except chat and generate."""
 
     def __init__(self, backend: Backend, settings: Settings, started: int) -> None:
         """`started` is Unix time in seconds. It is used as date of the models, which is unknown."""
         self._backend, self._settings, self._started = backend, settings, started
 
-    def routes(self) -> list[Route]:
-        return [
-            Route("/api/version", self._version),
-            Route("/api/tags", self._tags),
-            Route("/api/ps", self._loaded),
-            Route("/api/show", self._show, methods=["POST"]),
-            Route("/api/pull", self._pull, methods=["POST"]),
-            Route("/api/delete", self._delete, methods=["DELETE"]),
-            Route("/api/embed", self._embed, methods=["POST"]),
-            Route("/api/embeddings", self._embed, methods=["POST"]),
-            Route("/v1/embeddings", self._embed, methods=["POST"]),
-        ]
-
+    @route("GET", "/api/version")
     async def _version(self, request: Request) -> Response:
         """The version of Ollama whose API this is."""
         del request
         return JSONResponse({"version": VERSION})
 
+    @route("GET", "/api/tags")
     async def _tags(self, request: Request) -> Response:
         """The models of the mesh."""
         del request
@@ -90,6 +75,7 @@ class OllamaModelsApi:
             lambda: {"models": [{**_about(entry, *cards.get(entry.model_id, (None, 0))), **modified} for entry in held]}
         )
 
+    @route("GET", "/api/ps")
     async def _loaded(self, request: Request) -> Response:
         """The models that are loaded."""
         del request
@@ -113,7 +99,7 @@ class OllamaModelsApi:
             )
         return JSONResponse({"models": models})
 
-    @described(body=_NamedModel)
+    @route("POST", "/api/show", body=_NamedModel)
     async def _show(self, request: Request) -> Response:
         """A model with its template, size and capabilities."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
@@ -139,7 +125,7 @@ class OllamaModelsApi:
             }
         )
 
-    @described(body=_PullBody, media_types=(JSON, LINES))
+    @route("POST", "/api/pull", body=_PullBody, media_types=(JSON, LINES))
     async def _pull(self, request: Request) -> Any:
         """Pull a model to this node; the response streams the progress."""
         body = await read_json_object(request, _MAX_BODY_BYTES)
@@ -148,7 +134,7 @@ class OllamaModelsApi:
         stream = body.get("stream") is not False
         return follow_pull(self._backend, model_id, self._settings, stream=stream, **form)
 
-    @described(body=_NamedModel, media_types=())
+    @route("DELETE", "/api/delete", body=_NamedModel, media_types=())
     async def _delete(self, request: Request) -> Response:
         """Delete a model's files from this node."""
         name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
@@ -156,6 +142,7 @@ class OllamaModelsApi:
         await delete_model(self._backend, model_id_of(mesh_name(name, held)))
         return Response()
 
+    @route("POST", "/api/embed", "/api/embeddings", "/v1/embeddings")
     async def _embed(self, request: Request) -> Response:
         """Always fails: embeddings are not supported."""
         del request
@@ -174,10 +161,7 @@ class OllamaModelsApi:
 
 
 def _name_in(body: dict[str, Any]) -> str:
-    name = body.get("model") or body.get("name")  # its older form
-    if not isinstance(name, str):
-        raise BadParameter("model", what_is("model", name), expected="the name of a model")
-    return name
+    return model_name(body.get("model") or body.get("name"))  # `name` is the legacy field
 
 
 def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> dict[str, Any]:

@@ -11,9 +11,9 @@ import re
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Literal, TypeVar, cast
+from typing import Annotated, Any, Literal, cast
 
-from pydantic import BeforeValidator, Field, ValidationError
+from pydantic import BeforeValidator, Field
 from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
@@ -22,8 +22,8 @@ from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import (
-    MAX_MESSAGES,
     Int,
+    ModelName,
     StopStrings,
     TextContent,
     TokenLimit,
@@ -31,15 +31,16 @@ from meshinfer.api.request_fields import (
     join_parts,
     model_id_of,
     parsed_arguments,
+    positive_limit,
     reasoning_arguments,
     refuse_misspelt,
+    template_call,
+    with_parsed_messages,
     without_nulls,
 )
 from meshinfer.api.sampling_options import SamplingOptions, is_sampling_option, supported_sampling, with_sampling
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import bad_parameter, shown
-
-_Model = TypeVar("_Model", bound=Tolerant)
+from meshinfer.api.validation import shown, validated
 
 DEFAULT_SAMPLING: Mapping[str, Any] = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling. In other protocols, the model's own suggestions apply."""
@@ -96,7 +97,7 @@ class _Message(Tolerant):
 class OllamaBody(Tolerant):
     """The supported fields that both bodies have."""
 
-    model: Annotated[str, Field(min_length=1, max_length=256)]
+    model: ModelName
     stream: bool = True
     options: Options = Options()
     format: Any = None
@@ -150,15 +151,7 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
         UnknownModel: this is not a valid model name.
         BadParameter: a field is wrong or unsupported. The error names the first one.
     """
-    given = _supported(body, ChatBody)
-    messages = given.get("messages")
-    if isinstance(messages, list):
-        if len(messages) > MAX_MESSAGES:
-            many = f"'messages' has {len(messages)} entries"
-            raise BadParameter("messages", many, expected=f"at most {MAX_MESSAGES}")
-        # One by one, so that other threads run in between.
-        given["messages"] = [_parse_message(index, message) for index, message in enumerate(messages)]
-    parsed = _validated(ChatBody, given)
+    parsed = validated(ChatBody, with_parsed_messages(_supported(body, ChatBody), _parse_message))
     if not parsed.messages:
         return _without_prompt(parsed)
     tools = tools_of(parsed.tools or (), None, parallel=True)
@@ -173,7 +166,7 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
         what = "'template' is not supported: each model has its own"
         raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
     _refuse_images(body.get("images"), "images")
-    parsed = _validated(GenerateBody, _supported(body, GenerateBody))
+    parsed = validated(GenerateBody, _supported(body, GenerateBody))
     if not (parsed.prompt or parsed.suffix):
         return _without_prompt(parsed)
     common = _common(parsed, None)
@@ -226,12 +219,11 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
 
 def _without_prompt(body: OllamaBody) -> OllamaRequest:
     frees = _keep_alive_seconds(body.keep_alive) == 0
-    common = replace(_common(body, None), answer_format=None)
     # Any prompt works: loading ends with the first token, and unloading needs none.
-    ask = replace(common, prompts=((0,),), max_new_tokens=0 if frees else 1, unload=frees)
+    ask = replace(_common(body, None), answer_format=None, prompts=((0,),), max_new_tokens=1)
     if frees:
-        ask = replace(ask, keep_alive_seconds=None)
-    return OllamaRequest(body, "unload" if frees else "load", ask)
+        return OllamaRequest(body, "unload", replace(ask, max_new_tokens=0, unload=True, keep_alive_seconds=None))
+    return OllamaRequest(body, "load", ask)
 
 
 def _keep_alive_seconds(given: Any) -> float | None:
@@ -256,8 +248,8 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     ask = GenerationInput(
         model_id=model_id_of(body.model),
         template_arguments=_reasoning(body.think),
-        max_new_tokens=_positive(options.num_predict),
-        context_tokens=_positive(options.num_ctx),
+        max_new_tokens=positive_limit(options.num_predict),
+        context_tokens=positive_limit(options.num_ctx),
         stops=tuple(options.stop or ()),
         sampling={**DEFAULT_SAMPLING, **without_nulls(given)},
         tools=tools,
@@ -267,11 +259,6 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
     )
     ask = with_sampling(ask, options)
     return replace(ask, seed=None) if (options.seed or 0) < 0 else ask
-
-
-def _positive(tokens: int | None) -> int | None:
-    """Ollama's defaults are -1 for "no limit" and 0 for "not set"."""
-    return tokens if tokens is not None and tokens > 0 else None
 
 
 def _reasoning(think: Any) -> dict[str, Any]:
@@ -308,9 +295,8 @@ def _for_template(message: _Message) -> Mapping[str, Any]:
 
 
 def _call_for_template(call: _ToolCall) -> Mapping[str, Any]:
-    arguments = call.function.arguments
-    given = parsed_arguments(arguments) if isinstance(arguments, str) else arguments
-    return {"id": call.id, "type": "function", "function": {"name": call.function.name, "arguments": given}}
+    name, arguments = call.function.name, call.function.arguments
+    return template_call(call.id, name, parsed_arguments(arguments) if isinstance(arguments, str) else arguments)
 
 
 def _parse_message(index: int, message: Any) -> _Message:
@@ -318,7 +304,7 @@ def _parse_message(index: int, message: Any) -> _Message:
         raise BadParameter(f"messages.{index}", f"'messages.{index}' is {shown(message)}", expected="an object")
     fields = without_nulls(cast("Mapping[str, Any]", message))
     _refuse_images(fields.get("images"), f"messages.{index}.images")
-    return _validated(_Message, fields, f"messages.{index}")
+    return validated(_Message, fields, f"messages.{index}")
 
 
 def _refuse_images(images: Any, param: str) -> None:
@@ -341,10 +327,3 @@ def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, An
         given["options"] = supported_sampling(named, Options.model_fields, "options")
         refuse_misspelt(given["options"], Options.model_fields, "options")
     return given
-
-
-def _validated(model: type[_Model], fields: Mapping[str, Any], inside: str = "") -> _Model:
-    try:
-        return model.model_validate(fields)
-    except ValidationError as error:
-        raise bad_parameter(error, inside) from None

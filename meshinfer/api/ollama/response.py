@@ -65,7 +65,7 @@ def timestamp(unix_seconds: float) -> str:
     return datetime.fromtimestamp(unix_seconds, UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-class OllamaDialect:
+class OllamaDialect(Dialect):
     """Encodes the response to one request."""
 
     content_type = CONTENT_TYPE
@@ -85,10 +85,6 @@ class OllamaDialect:
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------
-
-    def begin(self, usage: Usage) -> bytes:
-        del usage
-        return b""
 
     def piece(self, piece: TextPiece, model: TextSide) -> bytes:
         delta = piece.delta

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Raw
-from pydantic import BeforeValidator, Field, ValidationError
+from pydantic import BeforeValidator, Field
 
 from meshinfer.api.dialect import (
     AnswerEnd,
@@ -46,14 +46,17 @@ from meshinfer.api.request_fields import (
     Tolerant,
     join_parts,
     parsed_arguments,
+    positive_limit,
     reasoning_arguments,
     refuse_misspelt,
+    template_call,
+    with_parsed_messages,
     without_nulls,
 )
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import ChatCompletion
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import bad_parameter
+from meshinfer.api.validation import validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
 
@@ -147,31 +150,17 @@ def parse_chat(body: Mapping[str, Any]) -> ChatBody:
     Raises:
         BadParameter: a field is wrong, unknown or unsupported. The error names the first one.
     """
-    served = supported_fields(body)
-    messages = served.get("messages")
-    if isinstance(messages, list):
-        if len(messages) > MAX_MESSAGES:
-            many = f"'messages' has {len(messages)} entries"
-            raise BadParameter("messages", many, expected=f"at most {MAX_MESSAGES}")
-        # One by one, so that other threads run in between.
-        served["messages"] = [_parse_message(index, message) for index, message in enumerate(messages)]
-    try:
-        parsed = ChatBody.model_validate(served)
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    parsed = validated(ChatBody, with_parsed_messages(supported_fields(body), _parse_message))
     if parsed.top_logprobs is not None and not parsed.logprobs:
         raise BadParameter("top_logprobs", "'top_logprobs' without logprobs", expected="logprobs: true as well")
     return parsed
 
 
 def _parse_message(index: int, message: Any) -> _Message:
-    given = without_nulls(message) if isinstance(message, Mapping) else message
-    try:
-        if isinstance(given, Mapping):
-            refuse_misspelt(given, _Message.model_fields, f"messages.{index}")
-        parsed = _Message.model_validate(given)
-    except ValidationError as error:
-        raise bad_parameter(error, f"messages.{index}") from None
+    if isinstance(message, Mapping):
+        message = without_nulls(message)
+        refuse_misspelt(message, _Message.model_fields, f"messages.{index}")
+    parsed = validated(_Message, message, f"messages.{index}")
     if parsed.content is None and parsed.role not in ("assistant", "tool", "function"):
         raise BadParameter(f"messages.{index}.content", f"message {index} has no content", expected="text")
     return parsed
@@ -200,7 +189,7 @@ def to_ask(body: ChatBody) -> GenerationInput:
         messages=tuple(_for_template(message) for message in body.messages),
         continues_last=body.continue_final_message or body.messages[-1].prefix or body.messages[-1].partial,
         template_arguments=_template_arguments(body),
-        max_new_tokens=_max_new_tokens(body),
+        max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),
         truncates=body.truncation == "auto",
     )
@@ -331,11 +320,6 @@ def _nodes(timing: Timing) -> dict[str, Any]:
     return {"nodes": timing.node_names} if timing.node_names else {}
 
 
-def _max_new_tokens(body: ChatBody) -> int | None:
-    """The limit for new tokens. Clients also send 0 for "no limit"."""
-    return body.token_limit if body.token_limit is not None and body.token_limit > 0 else None
-
-
 def _template_arguments(body: ChatBody) -> dict[str, Any]:
     """The variables by which chat templates switch reasoning, and those that the client names itself."""
     given = body.chat_template_kwargs or {}
@@ -359,23 +343,13 @@ def _for_template(message: _Message) -> dict[str, Any]:
     out: dict[str, Any] = {
         "role": {"developer": "system", "function": "tool"}.get(message.role, message.role),
         "content": message.content if message.content is not None else message.refusal or "",
+        "name": message.name,
+        "tool_call_id": message.tool_call_id,
+        "reasoning_content": message.reasoning_content or message.reasoning,
     }
-    if message.name is not None:
-        out["name"] = message.name
-    if message.tool_call_id is not None:
-        out["tool_call_id"] = message.tool_call_id
-    if (reasoning := message.reasoning_content or message.reasoning) is not None:
-        out["reasoning_content"] = reasoning
     calls = [(call.id, call.function) for call in message.tool_calls or ()]
     if message.function_call is not None and not calls:
         calls = [("", message.function_call)]
     if calls:
-        out["tool_calls"] = [
-            {
-                "id": call_id,
-                "type": "function",
-                "function": {"name": function.name, "arguments": parsed_arguments(function.arguments)},
-            }
-            for call_id, function in calls
-        ]
-    return out
+        out["tool_calls"] = [template_call(key, each.name, parsed_arguments(each.arguments)) for key, each in calls]
+    return without_nulls(out)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Annotated, Any
 
-from pydantic import Field, ValidationError
+from pydantic import Field
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationInput, RequestFacts, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
@@ -17,7 +17,7 @@ from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import TextCompletion
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import bad_parameter, shown
+from meshinfer.api.validation import shown, validated
 from meshinfer.text.interface import TextSide
 from meshinfer.wire.records import LOWEST_LOGPROB
 from meshinfer.wire.requests import Generated
@@ -72,10 +72,7 @@ def parse_completion(body: Mapping[str, Any]) -> tuple[CompletionBody, Generatio
         raise BadParameter("prompt", "'prompt' is missing", do="add it")
     served = supported_fields({name: value for name, value in body.items() if name != "prompt"})
     best_of = served.pop("best_of", None)
-    try:
-        parsed = CompletionBody.model_validate(served)
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    parsed = validated(CompletionBody, served)
     if best_of not in (None, parsed.n):
         raise UnsupportedParameter(
             "best_of",

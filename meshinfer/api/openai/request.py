@@ -11,7 +11,7 @@ from meshinfer.api.dialect import AnswerFormat, GenerationInput
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.openai.fields import IGNORED, NOT_SERVED, OTHER_NAMES
 from meshinfer.api.openai.guided_fields import GuidedFields
-from meshinfer.api.request_fields import Int, StopStrings, Strict, TokenLimit, also_accepting, model_id_of
+from meshinfer.api.request_fields import Int, ModelName, StopStrings, Strict, TokenLimit, also_accepting, model_id_of
 from meshinfer.api.sampling_options import MAX_BIASES as MAX_BIASES  # noqa: PLC0414 - a public name of this module
 from meshinfer.api.sampling_options import SamplingOptions, with_sampling
 from meshinfer.api.sse import to_json
@@ -34,7 +34,7 @@ class OpenAiBody(GuidedFields, SamplingOptions):
 
     model_config = also_accepting(IGNORED, NOT_SERVED, OTHER_NAMES)
 
-    model: Annotated[str, Field(min_length=1, max_length=256)]
+    model: ModelName
     max_tokens: TokenLimit | None = None
     max_completion_tokens: TokenLimit | None = None
     stop: StopStrings | None = None

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshinfer.api.dialect import Usage
-from meshinfer.api.errors import openai_body
+from meshinfer.api.dialect import Dialect, Usage
 from meshinfer.api.openai.request import OpenAiBody
-from meshinfer.api.sse import CONTENT_TYPE, DONE, comment, data_event, to_json
-from meshinfer.base.errors import MeshinferError
+from meshinfer.api.sse import DONE, data_event
 from meshinfer.wire.requests import Waiting
 
 
-class OpenAiDialect:
+class OpenAiDialect(Dialect):
     """The parts of a `Dialect` that do not depend on the form of a choice."""
 
-    content_type = CONTENT_TYPE
     chunk_object: str
     """The field `object` of each chunk of a stream."""
 
@@ -28,25 +25,12 @@ class OpenAiDialect:
         self._once: dict[str, Any] = {}
         """Further fields of the next chunk."""
 
-    def begin(self, usage: Usage) -> bytes:
-        del usage
-        return b""
-
     def complete(self, usage: Usage) -> bytes:
         last = self._event({"choices": [], "usage": usage_json(usage)}) if self._usage_wanted else b""
         return last + DONE
 
-    def failed(self, error: MeshinferError) -> bytes:
-        # Without [DONE], because that means that the response is complete.
-        return data_event(openai_body(error))
-
     def sign_of_life(self, waiting: Waiting | None) -> bytes:
-        if self._heartbeat_as_delta:
-            return self._empty_piece()
-        return comment(f"{waiting.phase} {waiting.done:.0%}" if waiting else "alive")
-
-    def error_body(self, error: MeshinferError) -> bytes:
-        return to_json(openai_body(error))
+        return self._empty_piece() if self._heartbeat_as_delta else super().sign_of_life(waiting)
 
     def _empty_piece(self) -> bytes:
         """A chunk that adds nothing to the response."""

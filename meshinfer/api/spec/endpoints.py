@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 _Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
@@ -33,10 +33,10 @@ class Description:
 
 
 def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:
-    """Decorate an endpoint, or the adapter of a protocol, with the fields of its `Description`."""
+    """Decorate the adapter of a protocol with the fields of its `Description`. `routing.route` does it for endpoints."""
 
     def mark(endpoint: _Endpoint) -> _Endpoint:
-        endpoint.__dict__["description"] = Description(**{"module": endpoint.__module__} | facts)
+        endpoint.__dict__["description"] = replace(Description(module=endpoint.__module__), **facts)
         return endpoint
 
     return mark

@@ -25,6 +25,7 @@ from starlette.routing import Route
 import meshinfer
 from meshinfer.api.auth import is_open
 from meshinfer.api.protocols import KEY_HEADERS, PROTOCOLS, protocol_of
+from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, Description, description_of
 from meshinfer.api.spec.schemas import REFERENCE, Schemas
 from meshinfer.api.sse import to_json
@@ -47,10 +48,10 @@ def document(routes: Iterable[Route], *, needs_key: bool) -> dict[str, Any]:
     schemas = Schemas()
     errors = {protocol.name: schemas.describe(protocol.error_type, "errors") for protocol in PROTOCOLS}
     paths: dict[str, dict[str, Any]] = {}
-    for route in routes:
-        path = _PARAMETER.sub(r"{\1}", route.path)
-        for method in sorted((route.methods or set()) - {"HEAD"}):
-            operation = _operation(route, path, schemas, errors[protocol_of(path).name])
+    for each in routes:
+        path = _PARAMETER.sub(r"{\1}", each.path)
+        for method in sorted((each.methods or set()) - {"HEAD"}):
+            operation = _operation(each, path, schemas, errors[protocol_of(path).name])
             operation["operationId"] = "_".join((method.lower(), *re.findall(r"\w+", path)))
             paths.setdefault(path, {})[method.lower()] = operation
     return {
@@ -128,7 +129,7 @@ def _tag(path: str) -> str:
     return protocol if protocol != "OpenAI" or path.startswith("/v1/") else "mesh"
 
 
-class DescribingApi:
+class DescribingApi(Endpoints):
     """Builds the OpenAPI document at the first request, in a thread, because it takes a tenth of a second."""
 
     def __init__(self, *, needs_key: bool) -> None:
@@ -136,15 +137,12 @@ class DescribingApi:
         self._document = b""
         self._making = trio.Lock()
 
-    def routes(self) -> list[Route]:
-        return [Route("/openapi.json", self._describe)]
-
+    @route("GET", "/openapi.json")
     async def _describe(self, request: Request) -> Response:
         """The OpenAPI document of this API."""
         async with self._making:
             if not self._document:
-                routes = [route for route in request.app.routes if isinstance(route, Route)]
-                self._document = await trio.to_thread.run_sync(self._make, routes)
+                self._document = await trio.to_thread.run_sync(self._make, request.app.routes)
         return Response(self._document, media_type=JSON, headers={"cache-control": "no-cache"})
 
     def _make(self, routes: list[Route]) -> bytes:

@@ -76,7 +76,22 @@ def _value(value: Any, quote: str | None) -> str:
     return f"{quote}{value}{quote}" if plain else json.dumps(value, ensure_ascii=False)
 
 
-_JSON = CallFormat(
+def json_list(start: str, end: str, name: str = "name", arguments: str = "arguments") -> CallFormat:
+    """A list of JSON objects, each with the name of a function and its arguments."""
+    return CallFormat(
+        parser="json_objects",
+        start=start,
+        end=end,
+        opening=f"{start}[",
+        before_name=f'{{"{name}": "',
+        after_name=f'", "{arguments}": ',
+        after_arguments="}",
+        between=", ",
+        closing=f"]{end}",
+    )
+
+
+COMMON_FORMAT = CallFormat(
     parser="json_tools",
     start="<tool_call>",
     end="</tool_call>",
@@ -84,20 +99,6 @@ _JSON = CallFormat(
     after_name='", "arguments": ',
     after_arguments="}\n</tool_call>",
 )
-
-_MISTRAL_LIST = CallFormat(
-    parser="mistral",
-    start="[TOOL_CALLS]",
-    end="",
-    opening="[TOOL_CALLS][",
-    before_name='{"name": "',
-    after_name='", "arguments": ',
-    after_arguments="}",
-    between=", ",
-    closing="]",
-)
-
-COMMON_FORMAT = _JSON
 """The commonest form. Models whose chat template does not mention tools are asked for it."""
 
 HARMONY = CallFormat(
@@ -114,7 +115,7 @@ HARMONY = CallFormat(
 _FORMATS: Mapping[str, CallFormat] = {
     each.parser: each
     for each in (
-        _JSON,
+        COMMON_FORMAT,
         CallFormat(
             parser="qwen3_coder",
             start="<tool_call>",
@@ -248,7 +249,7 @@ def format_for(parser: str, template: str) -> CallFormat | None:
     None for a parser that this version of meshinfer does not know.
     """
     if parser == "mistral" and "[ARGS]" not in template:
-        return _MISTRAL_LIST
+        return replace(json_list("[TOOL_CALLS]", ""), parser=parser)
     if parser == "laguna":  # reads the same as GLM's
         return replace(_FORMATS["glm47"], parser=parser)
     return _FORMATS.get(parser)

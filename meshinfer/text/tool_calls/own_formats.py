@@ -5,29 +5,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
-from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, ParameterForm
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, ParameterForm, json_list
 
 
 def own_format(*texts: str) -> CallFormat | None:
     """The format that a model uses, by its chat template and a conversation; None if it is not known here either."""
     return next((form for sign, form in OWN_FORMATS if any(sign in text for text in texts)), None)
-
-
-def _json_list(start: str, end: str, name: str = "name", arguments: str = "arguments") -> CallFormat:
-    """A list of JSON objects, each with the name of a function and its arguments."""
-    return CallFormat(
-        parser="json_objects",
-        start=start,
-        end=end,
-        opening=f"{start}[",
-        before_name=f'{{"{name}": "',
-        after_name=f'", "{arguments}": ',
-        after_arguments="}",
-        between=", ",
-        closing=f"]{end}",
-    )
 
 
 def _dsml(block: str) -> CallFormat:
@@ -57,15 +43,12 @@ _DEEPSEEK = CallFormat(
     between="",
     closing="<｜tool▁calls▁end｜>",
 )
-_OLD_DEEPSEEK = CallFormat(
-    parser="deepseek",
-    start=_DEEPSEEK.start,
-    end=_DEEPSEEK.end,
-    opening=_DEEPSEEK.opening,
+_OLD_DEEPSEEK = replace(
+    _DEEPSEEK,
     before_name="<｜tool▁call▁begin｜>function<｜tool▁sep｜>",
     after_name="\n```json\n",
     after_arguments="\n```<｜tool▁call▁end｜>",
-    closing=_DEEPSEEK.closing,
+    between="\n",
 )
 _SEED = CallFormat(
     parser="qwen3_coder",
@@ -76,17 +59,7 @@ _SEED = CallFormat(
     after_arguments="</function>\n</seed:tool_call>",
     parameters=ParameterForm("<parameter=", ">", "</parameter>\n", quote=""),
 )
-_APERTUS = CallFormat(
-    parser="json_objects",
-    start="<|tools_prefix|>",
-    end="<|tools_suffix|>",
-    opening="<|tools_prefix|>[",
-    before_name='{"',
-    after_name='": ',
-    after_arguments="}",
-    between=", ",
-    closing="]<|tools_suffix|>",
-)
+_APERTUS = replace(json_list("<|tools_prefix|>", "<|tools_suffix|>"), before_name='{"', after_name='": ')
 _LLAMA = CallFormat(
     parser="bare_json",
     start='{"',
@@ -104,10 +77,10 @@ OWN_FORMATS: Sequence[tuple[str, CallFormat]] = (
     ("<｜tool▁calls▁begin｜>", _DEEPSEEK),
     ("<seed:tool_call>", _SEED),
     ("<|tools_prefix|>", _APERTUS),
-    ("<|START_ACTION|>", _json_list("<|START_ACTION|>", "<|END_ACTION|>", "tool_name", "parameters")),
-    ("<TOOLCALL>", _json_list("<TOOLCALL>", "</TOOLCALL>")),
-    ("<tool_calls>", _json_list("<tool_calls>", "</tool_calls>")),
-    ("<|tool_call|>", _json_list("<|tool_call|>", "")),
+    ("<|START_ACTION|>", json_list("<|START_ACTION|>", "<|END_ACTION|>", "tool_name", "parameters")),
+    ("<TOOLCALL>", json_list("<TOOLCALL>", "</TOOLCALL>")),
+    ("<tool_calls>", json_list("<tool_calls>", "</tool_calls>")),
+    ("<|tool_call|>", json_list("<|tool_call|>", "")),
     ("<tool_call>", COMMON_FORMAT),
     ("ipython", _LLAMA),
 )

@@ -26,7 +26,7 @@ from typing import Any, Literal, cast
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.chat_template import Template
-from meshinfer.text.conversation import Message
+from meshinfer.text.conversation import Message, with_json_arguments
 from meshinfer.text.tool_calls.formats import CallFormat
 
 _Arrange = Callable[[list[Message]], list[Message]]
@@ -73,13 +73,7 @@ class ToolTurns:
     @cached_property
     def _arrange(self) -> _Arrange:
         expected = ["probe_1", "probe_2", "probe_3", "probe_4"]
-        choices: list[_Arrange] = [
-            _same,
-            _one_call_each,
-            _with_text_arguments,
-            self._with_calls_in_text,
-        ]
-        for arrange in choices:
+        for arrange in (list, _one_call_each, _with_text_arguments, self._with_calls_in_text):
             rendered = _rendered(self._template, arrange(_PROBE))
             if all(part in rendered for part in expected):
                 return arrange
@@ -122,7 +116,7 @@ _PROBE_TOOL: Mapping[str, Any] = {
 
 
 def _probe_call(name: str, value: str) -> Mapping[str, Any]:
-    # Mistral's templates want ids of nine characters, and `link_calls` generates.
+    # Mistral's templates want ids of nine characters, like those of `link_calls`.
     return {"id": f"{name}00", "type": "function", "function": {"name": name, "arguments": {"probe": value}}}
 
 
@@ -187,10 +181,6 @@ def _with_ids_of_kimi(messages: list[Message]) -> list[Message]:
     return out
 
 
-def _same(messages: list[Message]) -> list[Message]:
-    return messages
-
-
 def _one_call_each(messages: list[Message]) -> list[Message]:
     out: list[Message] = []
     results: dict[str, Message] = {}
@@ -213,22 +203,11 @@ def _results_after(messages: list[Message], index: int) -> Iterator[Message]:
 
 def _with_text_arguments(messages: list[Message]) -> list[Message]:
     return [
-        {
-            **message,
-            "content": message.get("content") or None,
-            "tool_calls": [
-                {**call, "function": {**call["function"], "arguments": _text(call["function"]["arguments"])}}
-                for call in message["tool_calls"]
-            ],
-        }
+        {**with_json_arguments(message), "content": message.get("content") or None}
         if message.get("tool_calls")
         else message
         for message in messages
     ]
-
-
-def _text(arguments: Any) -> str:
-    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
 
 
 def _object(arguments: Any) -> Mapping[str, Any]:

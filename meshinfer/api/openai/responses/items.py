@@ -12,7 +12,7 @@ from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.responses.tools import shown_name
-from meshinfer.api.request_fields import parsed_arguments, text_field
+from meshinfer.api.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.long_text import join_in_steps
 
@@ -100,8 +100,7 @@ def _message(item: Item, path: str) -> dict[str, Any]:
 
 
 def _call(item: Item, path: str, name: str, arguments: Any) -> dict[str, Any]:
-    function = {"name": name, "arguments": arguments}
-    return _assistant(tool_calls=[{"id": text_field(item, "call_id", path), "type": "function", "function": function}])
+    return _assistant(tool_calls=[template_call(text_field(item, "call_id", path), name, arguments)])
 
 
 def _assistant(**fields: Any) -> dict[str, Any]:

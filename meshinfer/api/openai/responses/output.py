@@ -14,10 +14,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from meshinfer.api.dialect import Choice, Ended, TextPiece, Usage
+from meshinfer.api.dialect import Choice, Dialect, Ended, TextPiece, Usage
 from meshinfer.api.errors import openai_body
 from meshinfer.api.openai.responses.tools import Offered, call_item
-from meshinfer.api.sse import CONTENT_TYPE, to_json, typed_event
+from meshinfer.api.sse import to_json, typed_event
 from meshinfer.base.errors import MeshinferError
 from meshinfer.text.completion import ToolCall
 from meshinfer.text.interface import TextSide
@@ -78,10 +78,8 @@ _FAILURE_CODES = {"queue_full": "rate_limit_exceeded", "context_length_exceeded"
 Keep = Callable[[Mapping[str, Any]], None]
 
 
-class ResponsesDialect:
+class ResponsesDialect(Dialect):
     """Encodes the response to one request."""
-
-    content_type = CONTENT_TYPE
 
     def __init__(
         self,
@@ -156,9 +154,6 @@ class ResponsesDialect:
         self.piece(TextPiece(0, choice.delta), model)
         self.ended(Ended(0, choice.reason, choice.stop))
         return to_json(self._complete(usage))
-
-    def error_body(self, error: MeshinferError) -> bytes:
-        return to_json(openai_body(error))
 
     # --- items ----------------------------------------------------------------------------------
 

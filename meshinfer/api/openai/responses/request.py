@@ -10,10 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal
 
 from msgspec import Raw
-from pydantic import Field, ValidationError, WithJsonSchema
+from pydantic import Field, WithJsonSchema
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
@@ -26,19 +25,22 @@ from meshinfer.api.openai.responses.tools import callable_tools, offered_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
+    ModelName,
     StopStrings,
     TokenLimit,
     Tolerant,
     model_id_of,
+    positive_limit,
     reasoning_arguments,
     refuse_misspelt,
 )
 from meshinfer.api.response import json_made_in_thread
+from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.sampling_options import SamplingOptions, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.api.sse import to_json
-from meshinfer.api.validation import bad_parameter
+from meshinfer.api.validation import validated
 
 MAX_METADATA_BYTES = 16 * 1024
 """OpenAI allows 16 pairs of up to 576 characters. Each event about the whole response repeats them."""
@@ -79,7 +81,7 @@ _INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "obj
 class ResponsesBody(Tolerant, SamplingOptions):
     """The supported fields of the request body. Items and tools are checked when they are converted."""
 
-    model: Annotated[str, Field(min_length=1, max_length=256)]
+    model: ModelName
     input: Annotated[Any, WithJsonSchema(_INPUT)] = None
     instructions: str | None = None
     previous_response_id: str | None = None
@@ -108,10 +110,7 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
         if name in given and given[name] not in harmless:
             raise UnsupportedParameter(name, f"'{name}' is not supported: {reason}", do="leave it out")
     refuse_misspelt(given, ResponsesBody.model_fields, foreign=_FOREIGN)
-    try:
-        parsed = ResponsesBody.model_validate(given)
-    except ValidationError as error:
-        raise bad_parameter(error) from None
+    parsed = validated(ResponsesBody, given)
     if (size := len(to_json_in_steps(parsed.metadata or {}))) > MAX_METADATA_BYTES:
         raise BadParameter("metadata", f"'metadata' has {size} bytes", expected=f"at most {MAX_METADATA_BYTES}")
     if parsed.input is None and parsed.previous_response_id is None:
@@ -119,16 +118,11 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
     return parsed
 
 
-class ResponsesApi:
-    """POST /v1/responses, and GET and DELETE /v1/responses/{id}."""
+class ResponsesApi(Endpoints):
+    """Stored responses. `adapt` serves POST /v1/responses, which is routed like all generation requests."""
 
     def __init__(self, memory: ResponseMemory | None = None) -> None:
         self._memory = memory or ResponseMemory()
-
-    def routes(self) -> list[Route]:
-        """The routes other than POST, which is handled like all generation requests."""
-        path = "/v1/responses/{response_id}"
-        return [Route(path, self._get), Route(path, self._delete, methods=["DELETE"])]
 
     @described(body=ResponsesBody, answer=OpenAiResponse, media_types=(JSON, EVENTS))
     def adapt(self, body: Mapping[str, Any], facts: RequestFacts) -> tuple[GenerationInput, Dialect]:
@@ -145,8 +139,7 @@ class ResponsesApi:
             model_id=model_id_of(parsed.model),
             messages=template_messages(parsed.instructions, items),
             template_arguments=reasoning_arguments(None, parsed.reasoning.effort),
-            # Clients also send 0 for "no limit".
-            max_new_tokens=limit if (limit := parsed.max_output_tokens) and limit > 0 else None,
+            max_new_tokens=positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, parsed.tool_choice, parallel=parsed.parallel_tool_calls),
             answer_format=answer_format_of(parsed.text.format, "text.format"),
@@ -169,12 +162,13 @@ class ResponsesApi:
         )
         return with_sampling(asked, parsed), dialect
 
-    @described(answer=OpenAiResponse)
+    @route("GET", "/v1/responses/{response_id}", answer=OpenAiResponse)
     async def _get(self, request: Request) -> Response:
         """A response that this node has stored."""
         response = self._memory.get(request.path_params["response_id"])
         return await json_made_in_thread(lambda: response)
 
+    @route("DELETE", "/v1/responses/{response_id}")
     async def _delete(self, request: Request) -> Response:
         """Delete a stored response."""
         response_id = request.path_params["response_id"]

@@ -14,13 +14,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pydantic import ValidationError
-
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.tools import FunctionDefinition, chosen
 from meshinfer.api.request_fields import parsed_arguments
-from meshinfer.api.validation import bad_parameter, shown
+from meshinfer.api.validation import shown, validated
 from meshinfer.text.completion import ToolCall
 
 _HOSTED = ("web_search", "file_search", "code_interpreter", "image_generation", "mcp", "tool_search")
@@ -78,10 +76,7 @@ def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
             expected="'function', 'custom' or 'namespace'",
             do="define it as a function that your program runs",
         )
-    try:
-        given = FunctionDefinition.model_validate(tool)
-    except ValidationError as error:
-        raise bad_parameter(error, path) from None
+    given = validated(FunctionDefinition, tool, path)
     changed: dict[str, Any] = {"name": shown_name(given.name, namespace)}
     if kind == "custom":
         changed |= {"parameters": _INPUT, "description": _with_grammar(given.description or "", tool.get("format"))}
