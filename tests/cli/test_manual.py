@@ -98,7 +98,8 @@ def test_every_variable_is_in_the_manual():
 
 def test_every_route_is_in_the_manual():
     page = (ROOT / "docs" / "http-api.md").read_text()
-    routes = {route for path in SOURCES for route in re.findall(r'Route\("(/[^"{]+)', path.read_text())}
+    declared = [line for path in SOURCES for line in re.findall(r"(?:@route|Route)\(.*", path.read_text())]
+    routes = {route for line in declared for route in re.findall(r'"(/[^"{]+)', line)}
 
     assert len(routes) > 20
     assert not [route for route in routes if route.rstrip("/") not in page and not route.startswith("/page/")]
