@@ -14,7 +14,7 @@ from itertools import cycle, islice
 
 LOOKED_UP_TOKENS = 5
 """A passage counts as repeated after this many equal tokens. With 3, rejected drafts make prose 3 % slower on a single CPU, and
-text that is copied takes a tenth fewer steps (`scripts/bench/guesses.py`)."""
+text that is copied takes a tenth fewer steps (`scripts/bench/speculative_decoding.py`)."""
 MOST_GUESSED = 15
 """With the next token this is a step of 16, which takes a CPU five times as long as a step with one."""
 

@@ -35,14 +35,14 @@ def machine_of(node: NodeCard) -> Hashable:
 def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
     """Time of one all-reduce in the engines of these ranks. RDMA counts as a ring, since it was never measured."""
     if channel == DIRECT:
-        return max(sum_seconds_of(nodes[0].computes_float32), *map(_python_seconds, nodes))
+        return max(sum_seconds_of(nodes[0].is_cpu), *map(_python_seconds, nodes))
     ranks = Counter(map(machine_of, nodes))
     # A node's slowdown says how much of its cores other programs take. It is rarely exactly 1, which a single core tolerates.
     if any(ranks[machine_of(node)] > node.cpu_cores // max(1.0, node.slowdown - 0.5) for node in nodes):
         return CROWDED_RING_SECONDS
     if any(ranks[machine_of(node)] == node.cpu_cores for node in nodes):
         return TIGHT_RING_SECONDS
-    return RING_SECONDS if nodes[0].computes_float32 else SUM_WITH_GPU_SECONDS
+    return RING_SECONDS if nodes[0].is_cpu else SUM_WITH_GPU_SECONDS
 
 
 def _python_seconds(node: NodeCard) -> float:

@@ -64,6 +64,6 @@ def _served_nearby(this_node: ThisNode) -> frozenset[ModelId]:
 def _still_taken(this_node: ThisNode) -> int:
     """The memory that the seats of this node were promised and do not use yet."""
     card = this_node.own_card()
-    if not card.computes_float32 and card.platform.startswith("Linux"):
-        return 0  # they take it from a discrete GPU
+    if card.has_discrete_gpu:
+        return 0  # they take it from the GPU
     return sum(max(0, seat.promised_bytes - seat.resident_bytes) for seat in card.seats)

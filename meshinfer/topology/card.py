@@ -184,7 +184,7 @@ class NodeCard:
     runner_overhead_bytes: Count
     """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
     computes_float32: bool
-    """The engine computes in float32 (on CPUs): activations and caches take 4 bytes per element."""
+    """The engine computes in float32: activations and caches take 4 bytes per element. For the device, see `is_cpu`."""
     load: Annotated[float, finite(0)]
     """Share of all cores' time that programs other than this node's agent and runners use, smoothed over half a minute.
     Not the system's load average: that includes the runners, and counts a process that waits briefly like one that
@@ -239,9 +239,19 @@ class NodeCard:
         return self.main_node_id or self.node_id
 
     @property
+    def is_cpu(self) -> bool:
+        """Whether the engine computes on the CPU. Cards have no field for this: only a CPU computes in float32."""
+        return self.computes_float32
+
+    @property
+    def has_discrete_gpu(self) -> bool:
+        """Whether the engine computes on a GPU with its own memory (CUDA)."""
+        return not self.is_cpu and self.platform.startswith("Linux")
+
+    @property
     def compile_seconds(self) -> float:
         """How much longer than usual a step may take, because it is the first to need some kernels."""
-        return CUDA_COMPILE_SECONDS if self.platform.startswith("Linux") and not self.computes_float32 else 0.0
+        return CUDA_COMPILE_SECONDS if self.has_discrete_gpu else 0.0
 
     @property
     def arithmetic(self) -> Arithmetic:
@@ -274,7 +284,7 @@ class NodeCard:
         core to itself as long as one is free. Once other programs use all n cores, the engine competes with at least n
         threads and gets at most 1/(n + 1) of the machine, or n/(n + 1) of a core; its exact share is not known.
         """
-        if not self.computes_float32 or not self.cpu_cores:
+        if not self.is_cpu or not self.cpu_cores:
             return 1.0
         load = min(self.load, 1.0)
         if self.keeps_weights:

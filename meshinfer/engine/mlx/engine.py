@@ -90,7 +90,7 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.stepping import Stepper
         from meshinfer.pipeline.scheduler import max_step_tokens
 
-        most = _FREED_BUFFERS_BYTES_ON_CPU if platform.computes_float32 else _FREED_BUFFERS_BYTES
+        most = _FREED_BUFFERS_BYTES_ON_CPU if platform.is_cpu else _FREED_BUFFERS_BYTES
         bound_freed_buffers(min(load.prefill_bytes or load.memory_limit_bytes // 8 or most, most))
         placement = load.placement
         seat = placement.seats[load.seat_index]
@@ -146,7 +146,7 @@ class MlxEngine(Engine):
     def _bound_queued_work(self, load: LoadSeat) -> None:
         from meshinfer.engine.mlx.memory import bound_queued_work
 
-        if load.working_bytes and not _prepared().computes_float32:
+        if load.working_bytes and not _prepared().is_cpu:
             bound_queued_work(self._loaded_bytes + load.working_bytes)
 
 

@@ -39,7 +39,7 @@ class Platform:
     """The device on which this process computes."""
 
     computes_float32: bool
-    """Activations are float32 (CPU)."""
+    """Activations are float32."""
     accelerator: str
     """Name to display: `Apple M3 Max`, `NVIDIA …`, or the processor."""
     device_memory_bytes: int
@@ -47,6 +47,10 @@ class Platform:
     blas: str
     """Sentence to display: which operations run on a CPU, and why."""
     kernels: KernelStatus = field(default_factory=lambda: KernelStatus(""))
+
+    @property
+    def is_cpu(self) -> bool:
+        return self.computes_float32
 
     @property
     def keeps_weights(self) -> bool:
@@ -64,7 +68,7 @@ class Platform:
         Without the kernels, MLX computes in threads of its own while the calling thread sleeps, so all threads count.
         On a GPU and on macOS this is wall-clock time.
         """
-        if not (self.computes_float32 and is_linux()):
+        if not (self.is_cpu and is_linux()):
             return time.perf_counter
         return time.thread_time if self.kernels.path else _BusyClock()
 
@@ -95,7 +99,7 @@ def prepare_process(*, build: bool = False, only_models: bool = False) -> Platfo
     """
     if not _prepared:
         _prepared.append(_prepare(_load_libraries(build=build), only_models))
-        if build and not _prepared[0].computes_float32:
+        if build and not _prepared[0].is_cpu:
             _try_gpu()
     return _prepared[0]
 

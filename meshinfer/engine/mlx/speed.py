@@ -97,7 +97,7 @@ def measure_speeds(
     Raises:
         BadInput: unknown kind.
     """
-    if not platform.computes_float32:
+    if not platform.is_cpu:
         for kind, shape in kinds:  # a GPU compiles kernels in its first runs, which could take all the time
             _Probe(kind, shape, platform, now).measure(0.0)
     end = now() + seconds
@@ -113,7 +113,7 @@ class _Probe:
     """Measures one kind of weights."""
 
     def __init__(self, kind: str, shape: LayerShape, platform: Platform, now: Clock) -> None:
-        is_slow = platform.computes_float32 and not platform.keeps_weights
+        is_slow = platform.is_cpu and not platform.keeps_weights
         if is_slow and shape.weights > LARGEST_WITHOUT_KERNELS.weights:
             shape = replace(LARGEST_WITHOUT_KERNELS, vocabulary=shape.vocabulary)
         self._kind, self._shape = kind, shape
@@ -174,7 +174,7 @@ class _Probe:
         """Returns the times of a step, and three rates in bytes per second: stream, cache and row."""
         end = self._now() + allowed_seconds
         one = _stage(self._packing, self._shape, 1, self._dtype, self._platform)
-        working_set = WORKING_SET_BYTES if self._platform.computes_float32 else GPU_WORKING_SET_BYTES
+        working_set = WORKING_SET_BYTES if self._platform.is_cpu else GPU_WORKING_SET_BYTES
         layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
         stage = _stage(self._packing, self._shape, layers, self._dtype, self._platform)
         empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
