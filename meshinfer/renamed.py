@@ -480,6 +480,7 @@ RENAMED = {
     "planning.holders:Holders": "planning.stage_hosts:StageHosts",
     "planning.holders:best_ring": "planning.stage_hosts:rank_order",
     "planning.hops:cycle_hops": "retired.planning:cycle_hops",
+    "planning.cost:tokens_per_second": "retired.planning:tokens_per_second",
     "planning.hops:hop_nanoseconds": "planning.pipelines:hop_nanoseconds",
     "planning.holders:slowest_of_ring": "planning.stage_hosts:slowest_between",
     "planning.memory:Room": "planning.memory:NodeCapacity",

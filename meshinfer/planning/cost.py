@@ -387,18 +387,6 @@ def _transfers(messages: Sequence[float], hops: Sequence[LinkSpeed]) -> list[flo
     return [bytes_ / link.bandwidth_bytes_per_second for bytes_, link in zip(messages, hops[:-1], strict=True)]
 
 
-def tokens_per_second(
-    model: ModelWork,
-    stages: Sequence[StageSpeed],
-    hops: Sequence[LinkSpeed],
-    concurrency: int,
-    context: float,
-    in_flight: int = IN_FLIGHT,
-) -> float:
-    """Decode throughput of all sessions together, with the best number of micro-batches up to `in_flight`."""
-    return best_micro_batches(model, stages, hops, concurrency, context, in_flight)[1]
-
-
 def best_micro_batches(
     model: ModelWork,
     stages: Sequence[StageSpeed],

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
 
 from meshinfer.planning.memory import FULL
@@ -52,7 +52,8 @@ def quickest_cuts(
         further_chunks: k, how often the bottleneck counts.
         rival: J of a known solution. Caps that cannot lead to a lower J are skipped.
     """
-    uncapped = _under(None, hosts, hops, slowest_transfer, further_chunks)
+    under = partial(_under, hosts, hops, slowest_transfer, further_chunks)
+    uncapped = under(IMPOSSIBLE)
     if uncapped is None or not further_chunks or uncapped.bottleneck <= slowest_transfer:
         return uncapped
     least = max(slowest_transfer, _least_bottleneck(hosts))
@@ -62,12 +63,11 @@ def quickest_cuts(
     loose = min(uncapped.bottleneck, (min(best.cost, rival) - least_sum) // further_chunks)
     few = len(hosts[0].run) - 1 <= FEW_BLOCKS
     for part in (IMPOSSIBLE,) if few else (COARSE, FINE):
-        found: Cuts | None = uncapped
         cap = loose
         # The fine steps cover one coarse step above the best and one below it.
         tight = best.bottleneck - best.bottleneck // COARSE if part == FINE else least
         while cap >= tight:
-            found = _under(cap, hosts, hops, slowest_transfer, further_chunks)
+            found = under(cap)
             if found is None:
                 break
             best = min(best, found, key=lambda cuts: (cuts.cost, cuts.positions))
@@ -90,21 +90,18 @@ def cuts_near(
 
     Stops at cuts whose J is at most `enough`.
     """
+    under = partial(_under, hosts, hops, slowest_transfer, further_chunks)
     if not further_chunks:
-        return _under(None, hosts, hops, slowest_transfer, further_chunks)
+        return under(IMPOSSIBLE)
     last = len(hosts[0].run) - 1
     # The estimate divides blocks. Whole blocks exceed it by about half a block in some stage.
     block = max(host.chunk[-1] for host in hosts) // (2 * last)
     cap = max(slowest_transfer, int(level) + block)
-    best = _under(cap, hosts, hops, slowest_transfer, further_chunks)
-    if best is None:
-        best = _under(cap + cap // COARSE + block, hosts, hops, slowest_transfer, further_chunks)
-    if best is None:
-        best = _under(None, hosts, hops, slowest_transfer, further_chunks)
+    best = under(cap) or under(cap + cap // COARSE + block) or under(IMPOSSIBLE)
     for _ in range(NEAR_STEPS):
         if best is None or best.bottleneck <= slowest_transfer or best.cost <= enough:
             break
-        lower = _under(best.bottleneck - 1, hosts, hops, slowest_transfer, further_chunks)
+        lower = under(best.bottleneck - 1)
         if lower is None or lower.cost >= best.cost:
             break
         best = lower
@@ -117,15 +114,14 @@ def _least_bottleneck(hosts: Sequence[StageHost]) -> int:
     return int(1 / sum(1 / max(1, whole) for whole in wholes))
 
 
-def _under(
-    cap: int | None, hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int
-) -> Cuts | None:
+def _under(hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, cap: int) -> Cuts | None:
     """The cuts with the least sum in which no stage takes longer than `cap` for a prefill chunk."""
-    found = _least_sum(hosts, IMPOSSIBLE if cap is None else cap)
+    found = _least_sum(hosts, cap)
     if found is None:
         return None
     total, positions = found
-    bottleneck = max(slowest_transfer, _slowest_chunk(hosts, positions))
+    chunks = (host.chunk_cost(*blocks) for host, blocks in zip(hosts, pairwise(positions), strict=True))
+    bottleneck = max(slowest_transfer, *chunks)
     return Cuts(total + hops + further_chunks * bottleneck, positions, bottleneck)
 
 
@@ -158,12 +154,6 @@ def with_headroom(
             low = middle
         middle = (low + high) // 2
     return replace(cuts, positions=positions)
-
-
-def _slowest_chunk(hosts: Sequence[StageHost], positions: Sequence[int]) -> int:
-    return max(
-        host.chunk_cost(start, end) for host, start, end in zip(hosts, positions[:-1], positions[1:], strict=True)
-    )
 
 
 def _least_sum(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> tuple[int, tuple[int, ...]] | None:

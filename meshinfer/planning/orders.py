@@ -133,21 +133,21 @@ class OrderSearch:
         return cuts.cost if cuts is not None else IMPOSSIBLE
 
     def _cuts(self, order: tuple[int, ...]) -> Cuts | None:
-        hops = self._hops(order)
+        hops = self.hops(order)
         if hops >= IMPOSSIBLE:
             return None
         stages = [self._hosts[index] for index in order]
         level = self._estimator.best(_mask(order), order).level if self._further_chunks else 0.0
         enough = self._estimate(order) * ENOUGH if self._further_chunks else 0.0
-        return cuts_near(stages, hops, self._slowest(order), self._further_chunks, level, enough)
+        return cuts_near(stages, hops, self.slowest_transfer(order), self._further_chunks, level, enough)
 
-    def _hops(self, order: tuple[int, ...]) -> int:
+    def hops(self, order: tuple[int, ...]) -> int:
         """J of all hops, including the return to the first stage. IMPOSSIBLE if one of them must not be used."""
         if len(order) == 1:
             return 0
         return min(IMPOSSIBLE, sum(map(self._hop.__getitem__, pairwise(order))) + self._back[order[-1], order[0]])
 
-    def _slowest(self, order: tuple[int, ...]) -> int:
+    def slowest_transfer(self, order: tuple[int, ...]) -> int:
         """Longest transmission time of a prefill chunk. 0 if the bottleneck does not count."""
         return max(map(self._transfer.__getitem__, pairwise(order))) if self._further_chunks and len(order) > 1 else 0
 
@@ -231,15 +231,15 @@ class OrderSearch:
     def _estimate(self, order: tuple[int, ...]) -> float:
         """Estimate of J if all blocks were equal and divisible (`cost_estimate`)."""
         filled = self._estimator.best(_mask(order), order)
-        cost, slowest = filled.cost, self._slowest(order)
+        cost, slowest = filled.cost, self.slowest_transfer(order)
         if slowest > filled.level and cost < IMPOSSIBLE:
             cost = self._estimator.at(order, slowest)
-        return min(float(IMPOSSIBLE), cost + self._hops(order) + self._hosts[order[-1]].last_once)
+        return min(float(IMPOSSIBLE), cost + self.hops(order) + self._hosts[order[-1]].last_once)
 
     def _bound(self, order: tuple[int, ...]) -> float:
         """Lower bound on `_estimate`."""
         bound = self._estimator.bound(_mask(order), order)
-        return min(float(IMPOSSIBLE), bound + self._hops(order) + self._hosts[order[-1]].last_once)
+        return min(float(IMPOSSIBLE), bound + self.hops(order) + self._hosts[order[-1]].last_once)
 
     def _improve(self, order: tuple[int, ...]) -> None:
         """Apply the best move to `order` as long as it lowers J."""

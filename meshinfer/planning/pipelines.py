@@ -54,8 +54,7 @@ def best_together(alone: Sequence[tuple[Problem, Plan]]) -> list[tuple[Problem, 
     found = sorted(alone, key=_objective_picoseconds)
     problem, best = found[0]
     assert best.prediction is not None
-    index_of = {node.node_id: index for index, node in enumerate(problem.nodes)}
-    orders = [tuple(index_of[node_id] for node_id in each.placement.node_ids) for _, each in found]
+    orders = [tuple(problem.index_of[node_id] for node_id in each.placement.node_ids) for _, each in found]
 
     def search(micro_batches: int, count: int, *, may_be_exact: bool) -> list[tuple[Problem, Plan]]:
         together = problem.with_in_flight(micro_batches)
@@ -130,9 +129,8 @@ def _with_headroom(problem: Problem, pipeline: Pipeline) -> Pipeline:
     def share(place: int, start: int, end: int) -> int:
         return capacities[place].share(bounds[start], bounds[end])
 
-    return Pipeline(
-        pipeline.stages, with_headroom(pipeline.stages, pipeline.cuts, share, problem.terms.bottleneck_weight)
-    )
+    cuts = with_headroom(pipeline.stages, pipeline.cuts, share, problem.terms.bottleneck_weight)
+    return Pipeline(pipeline.stages, cuts)
 
 
 def _largest_share(problem: Problem, pipeline: Pipeline) -> int:

@@ -10,9 +10,11 @@ every pool. So the time for a plan hardly grows with the mesh.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from functools import partial
+from itertools import accumulate
 
 from meshinfer.planning.fastest_cuts import Cuts, quickest_cuts
 from meshinfer.planning.orders import STARTS, OrderSearch, PairPrices
@@ -132,32 +134,18 @@ def _search(
 
     def cut(order: tuple[int, ...]) -> None:
         """Offer `order` with its best cuts."""
-        pairs = list(pairwise(order))
-        hops = sum(hop(*pair) for pair in pairs) + (back(order[-1], order[0]) if pairs else 0)
-        slowest = max((transfer(*pair) for pair in pairs), default=0) if k else 0
-        cuts = quickest_cuts([hosts[index] for index in order], hops, slowest, k, rival=least() + 1)
-        if cuts is not None:
+        stages = [hosts[index] for index in order]
+        if cuts := quickest_cuts(stages, orders.hops(order), orders.slowest_transfer(order), k, rival=least() + 1):
             offer(order, cuts)
 
     def least() -> int:
         return min((pipeline.cuts.cost for pipeline in best.values()), default=IMPOSSIBLE)
 
-    required, one_of = problem.required, frozenset(range(groups))
+    search = partial(OrderSearch, required=problem.required, least_stages=least_stages, one_of=frozenset(range(groups)))
     # If the bottleneck counts, pipelines are longer and each start takes more time, but most starts lead to the same
     # result. With tensor groups there are up to six times as many hosts, which takes more time as well.
     starts = STARTS // 2 if k or groups else STARTS
-    orders = OrderSearch(
-        hosts,
-        hop,
-        back,
-        starts=starts,
-        transfer=transfer,
-        further_chunks=k,
-        required=required,
-        least_stages=least_stages,
-        one_of=one_of,
-        to_beat=least,
-    )
+    orders = search(hosts, hop, back, starts=starts, transfer=transfer, further_chunks=k, to_beat=least)
     orders.by_moves(near)
     for place, order in enumerate(orders.found[:CUT_ORDERS]):
         offer(order.hosts, order.cuts)
@@ -171,28 +159,24 @@ def _search(
                 cut(order)
         return
 
-    def exactly(cap: int | None, to_beat: Callable[[], int]) -> None:
-        OrderSearch(
-            hosts if cap is None else [host.capped(cap) for host in hosts],
-            hop if cap is None else lambda a, b: hop(a, b) if transfer(a, b) <= cap else IMPOSSIBLE,
-            back,
-            required=required,
-            least_stages=least_stages,
-            one_of=one_of,
-            to_beat=to_beat,
-            on_better=cut,
-        ).exactly()
-
     if not k:
-        exactly(None, least)
+        search(hosts, hop, back, to_beat=least, on_better=cut).exactly()
         return
+
+    def exactly(cap: int, least_bottleneck: int) -> None:
+        def allowed_hop(one: int, other: int) -> int:
+            return hop(one, other) if transfer(one, other) <= cap else IMPOSSIBLE
+
+        capped = [host.capped(cap) for host in hosts]
+        search(capped, allowed_hop, back, to_beat=lambda: least() - k * least_bottleneck, on_better=cut).exactly()
+
     cap = max(host.chunk_cost(0, len(host.run) - 1) for host in hosts)
     smallest = min(host.chunk_once for host in hosts) + 1
     while cap > smallest:
         # The next cap finds the orders whose bottleneck is below it. The bottleneck of all others is at least that.
         following = int(cap * EXACT_CAP_FACTOR)
         if least() > k * following:
-            exactly(cap, lambda following=following: least() - k * following)
+            exactly(cap, following)
         cap = following
 
 
@@ -215,11 +199,10 @@ def pools(problem: Problem) -> list[list[int]]:
     hosts = [problem.host(index) for index in range(count)]
     blocks = [host.most_blocks for host in hosts]
     rates = [host.run[-1] // last for host in hosts]
-    index_of = {node.node_id: index for index, node in enumerate(problem.nodes)}
     per_message = problem.terms.steps * 10**12
     neighbours: list[list[tuple[float, int]]] = [[] for _ in range(count)]
     for link in problem.topology.links:
-        source, target = index_of.get(link.source), index_of.get(link.target)
+        source, target = problem.index_of.get(link.source), problem.index_of.get(link.target)
         if source is not None and target is not None and blocks[target]:
             # J per block on the target, including its share of the stage's overhead and of the hop.
             once = hosts[target].once + per_message * link.rtt_seconds / 2
@@ -258,9 +241,4 @@ def pools(problem: Problem) -> list[list[int]]:
 
 def _fewest(blocks: Sequence[int], needed: int) -> int:
     """Lower bound on the number of nodes that hold `needed` blocks."""
-    total = 0
-    for count, each in enumerate(sorted(blocks, reverse=True), start=1):
-        total += each
-        if total >= needed:
-            return count
-    return len(blocks)
+    return min(len(blocks), bisect_left(list(accumulate(sorted(blocks, reverse=True))), needed) + 1)

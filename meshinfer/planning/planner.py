@@ -28,9 +28,11 @@ recomputes the memory of its seat with the same `seat_memory`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from math import fsum
+from operator import attrgetter
 from typing import get_args
 
 from meshinfer.planning import preview_texts
@@ -48,10 +50,9 @@ from meshinfer.planning.placement_check import (
     predict_placement,
     validate_placement,
 )
-from meshinfer.planning.placement_search import quickest_with_groups
+from meshinfer.planning.placement_search import Pipeline, quickest_with_groups
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.problem import Problem
-from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.unused_nodes import (
     MAX_REFUSALS_PER_NODE,
@@ -95,29 +96,18 @@ def plan(
         running: the loaded placement of this model, if any. It is chosen again unless another one is better by more
             than `cost.HYSTERESIS`. Its memory must be free in `topology`.
     """
-    impossible = _impossible_on_any_node(topology, card, workload)
-    if impossible:
-        return Preview((), (impossible,))
+    if too_long := context_too_long(card, workload.context_tokens):
+        return Preview((), (preview_texts.refusal("context", too_long),))
+    if missing := missing_layers(topology.nodes, card):
+        return Preview((), (preview_texts.refusal("model", preview_texts.nobody_holds(card, topology, missing)),))
     if constraints.activations in {"auto", "bf16", "int8"} and (exact_only := exact_only_nodes(topology)):
         if constraints.activations != "auto":
             return Preview((), (preview_texts.refusal("build", exact_only),))
         constraints = replace(constraints, activations="exact")
     if constraints.activations == "auto":
-        encodings: tuple[ActivationEncoding, ...] = get_args(ActivationEncoding)
-        return _best_encoding(
-            [
-                plan(
-                    topology,
-                    card,
-                    workload,
-                    replace(constraints, activations=encoding),
-                    may_fetch=may_fetch,
-                    prefill_chunk_tokens=prefill_chunk_tokens,
-                    running=running,
-                )
-                for encoding in encodings
-            ]
-        )
+        plan_with = partial(plan, may_fetch=may_fetch, prefill_chunk_tokens=prefill_chunk_tokens, running=running)
+        variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
+        return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
     topology = _limited(topology, constraints)
     nodes, refusals = _eligible(topology, card, constraints, may_fetch)
     if not nodes:
@@ -125,7 +115,7 @@ def plan(
     problem = Problem(topology, card, workload, constraints, nodes, prefill_chunk_tokens)
     too_small = [too_small_alone(problem, node) for node in too_small_nodes(problem)[:MAX_REFUSALS_PER_NODE]]
     # If the operator has set the layers, `fit` has nothing left to choose, so J decides.
-    # A pipeline is not faster over MLX's ring, so only a user chooses that (`_over_ring`).
+    # A pipeline is not faster over MLX's ring, so only a user chooses that (`_with_groups`).
     only_groups = constraints.strategy in {"tensor", "hybrid"} or constraints.channel not in {"", DIRECT}
     chosen = (
         [] if (workload.objective == "fit" and not constraints.layers) or only_groups else quickest_pipelines(problem)
@@ -169,16 +159,6 @@ def plan(
 # --- eligible nodes -----------------------------------------------------------------------------
 
 
-def _impossible_on_any_node(topology: Topology, card: ModelCard, workload: Workload) -> Refusal | None:
-    """Why the model cannot run on any nodes, or None."""
-    too_long = context_too_long(card, workload.context_tokens)
-    if too_long:
-        return preview_texts.refusal("context", too_long)
-    if missing := missing_layers(topology.nodes, card):
-        return preview_texts.refusal("model", preview_texts.nobody_holds(card, topology, missing))
-    return None
-
-
 def _limited(topology: Topology, constraints: Constraints) -> Topology:
     """`topology` with the memory of the nodes reduced to the operator's limits."""
     limits = dict(constraints.memory_limits)
@@ -196,28 +176,29 @@ def _eligible(
 ) -> tuple[list[NodeCard], list[Refusal]]:
     """The nodes that may take part, sorted by id, and refusals that say why others may not."""
     refusals: list[Refusal] = []
+
+    def leave_out(unfit: Sequence[NodeCard], constraint: str, why: Callable[[Sequence[NodeCard]], str]) -> None:
+        if unfit:
+            refusals.append(preview_texts.refusal(constraint, why(unfit), [node.node_id for node in unfit]))
+
     wanted = [node_id for node_id, _ in constraints.layers]
     absent = [node_id for node_id in (*constraints.nodes, *wanted) if node_id not in topology.by_id]
     if absent:
         refusals.append(preview_texts.refusal("nodes", preview_texts.not_alive(topology, absent), absent))
+
     allowed = [
         node
         for node in topology.nodes
         if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
     ]
-    if unable := [node for node in allowed if DEFAULT_ENGINE not in node.engines]:
-        text = preview_texts.without_engine(topology, DEFAULT_ENGINE, unable)
-        refusals.append(preview_texts.refusal("build", text, [node.node_id for node in unable]))
-        allowed = [node for node in allowed if DEFAULT_ENGINE in node.engines]
-    leaving = [node for node in allowed if node.takes_nothing]
-    staying = [node for node in allowed if not node.takes_nothing]
+    unable = [node for node in allowed if DEFAULT_ENGINE not in node.engines]
+    able = [node for node in allowed if DEFAULT_ENGINE in node.engines]
+    staying = [node for node in able if not node.takes_nothing]
     without = [node for node in staying if not may_fetch and not holds(node, card)]
-    if without:
-        text = preview_texts.without_files(topology, card, without)
-        refusals.append(preview_texts.refusal("model", text, [node.node_id for node in without]))
-    if leaving:
-        text = preview_texts.are_leaving(topology, leaving)
-        refusals.append(preview_texts.refusal("nodes", text, [node.node_id for node in leaving]))
+    leave_out(unable, "build", partial(preview_texts.without_engine, topology, DEFAULT_ENGINE))
+    leave_out(without, "model", partial(preview_texts.without_files, topology, card))
+    leave_out([node for node in able if node.takes_nothing], "nodes", partial(preview_texts.are_leaving, topology))
+
     eligible = [node for node in staying if may_fetch or holds(node, card)]
     if not eligible and not refusals:
         refusals.append(preview_texts.refusal("nodes", preview_texts.none_allowed(topology, constraints)))
@@ -239,7 +220,7 @@ def _best_encoding(previews: Sequence[Preview]) -> Preview:
         return previews[0]
     chosen = found[0]
     for each in found[1:]:
-        if worth_moving(_seconds(chosen.plans[0]), _seconds(each.plans[0])):
+        if worth_moving(chosen.plans[0].objective_seconds, each.plans[0].objective_seconds):
             chosen = each
     best = chosen.plans[0]
     others = [
@@ -248,11 +229,6 @@ def _best_encoding(previews: Sequence[Preview]) -> Preview:
         if each.plans[0].placement.activations != best.placement.activations
     ]
     return replace(chosen, plans=(*chosen.plans[: MAX_PLANS - len(others)], *others))
-
-
-def _seconds(each: Plan) -> float:
-    assert each.prediction is not None
-    return each.prediction.objective_seconds
 
 
 def _with_groups(problem: Problem, constraints: Constraints) -> list[Plan]:
@@ -266,19 +242,19 @@ def _with_groups(problem: Problem, constraints: Constraints) -> list[Plan]:
     problems = [problem if channel == problem.channel else problem.over(channel) for channel in channels]
     found = [each for over in problems for each in _grouped(over)]
     if constraints.channel == RING and constraints.strategy in {"", "pipeline"}:
-        found += _over_ring(problems[0])
-    return [plan_of(*each) for each in found]
+        over = problems[0]
+        able = [over.host(index) for index, node in enumerate(over.nodes) if can_add_up(node, RING)]
+        found += _best_plan(over, quickest_with_groups(over, (), able, least_stages=2))
+    return found
 
 
-def _over_ring(problem: Problem) -> list[tuple[Problem, tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts of the best pipeline whose stages are connected by MLX's ring: at least two."""
-    able = [problem.host(index) for index, node in enumerate(problem.nodes) if can_add_up(node, problem.channel)]
-    found = quickest_with_groups(problem, (), able, 2)[:1]
-    return [(problem, each.stages, each.cuts.positions) for each in found]
+def _best_plan(problem: Problem, found: Sequence[Pipeline]) -> list[Plan]:
+    """The first of `found`, if there is one."""
+    return [plan_of(problem, each.stages, each.cuts.positions) for each in found[:1]]
 
 
-def _grouped(problem: Problem) -> list[tuple[Problem, tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts of the best tensor group and of the best hybrid."""
+def _grouped(problem: Problem) -> list[Plan]:
+    """The best tensor group and the best hybrid."""
     wanted = problem.strategy
     if wanted == "pipeline" or (problem.workload.objective == "fit" and not wanted):
         return []
@@ -289,21 +265,21 @@ def _grouped(problem: Problem) -> list[tuple[Problem, tuple[StageHost, ...], tup
         singles = [problem.host(index) for index in range(len(problem.nodes))]
     least_stages = {"tensor": (1,), "hybrid": (2,)}.get(wanted, (1, 2))
     found = [quickest_with_groups(problem, candidates, singles, least) for least in least_stages]
-    return [(problem, each[0].stages, each[0].cuts.positions) for each in found if each]
+    return [best for each in found for best in _best_plan(problem, each)]
 
 
 def _best_first(pipelines: Sequence[Plan], with_groups: Sequence[Plan]) -> list[Plan]:
     """All plans, best first. Those with tensor groups come before the best pipeline only for a clear gain."""
-    by_time = sorted(with_groups, key=_seconds)
+    by_time = sorted(with_groups, key=attrgetter("objective_seconds"))
     clear = [each for each in by_time if not pipelines or _is_clear_gain(pipelines[0], each)]
     others = [*pipelines[1 : MAX_PLANS - len(with_groups)], *(each for each in by_time if each not in clear)]
-    return [*clear, *pipelines[:1], *sorted(others, key=_seconds)]
+    return [*clear, *pipelines[:1], *sorted(others, key=attrgetter("objective_seconds"))]
 
 
 def _is_clear_gain(pipeline: Plan, grouped: Plan) -> bool:
     assert grouped.prediction is not None
     sums = grouped.prediction.output_tokens * fsum(stage.link_seconds for stage in grouped.prediction.stages)
-    without, with_groups = _seconds(pipeline), _seconds(grouped)
+    without, with_groups = pipeline.objective_seconds, grouped.objective_seconds
     return with_groups + SLOWER_SUMS * sums < without or worth_moving(without, with_groups)
 
 
@@ -328,7 +304,4 @@ def _kept(
     )
     if not isinstance(verdict, Plan):
         return None
-    assert verdict.prediction is not None
-    assert plans[0].prediction is not None
-    now, then = verdict.prediction.objective_seconds, plans[0].prediction.objective_seconds
-    return None if worth_moving(now, then) else verdict
+    return None if worth_moving(verdict.objective_seconds, plans[0].objective_seconds) else verdict

@@ -7,7 +7,7 @@ with what a user can do about them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Sized
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
@@ -99,15 +99,10 @@ def reasons(
     """
     choice = plans[0]
     why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _wishes(constraints))
+    verdicts = (why if each is choice else _why_not(topology, choice, each) for each in plans)
     return [
-        _clip(
-            (why if each is choice else _why_not(topology, choice, each))
-            + _encoding(each)
-            + _unencrypted(each)
-            + _fetching(topology, card, each),
-            512,
-        )
-        for each in plans
+        _clip(verdict + _encoding(each) + _unencrypted(each) + _fetching(topology, card, each), 512)
+        for verdict, each in zip(verdicts, plans, strict=True)
     ]
 
 
@@ -122,16 +117,11 @@ def _figures(plan: Plan) -> str:
     return f"{speed}, {prediction.served_tokens_per_second:.3g} tokens/s for {prediction.concurrency} at once"
 
 
-def _seconds(plan: Plan) -> float:
-    assert plan.prediction is not None
-    return plan.prediction.objective_seconds
-
-
 def _why_kept(plans: Sequence[Plan]) -> str:
-    better = min((_seconds(each) for each in plans[1:]), default=None)
-    if better is None or better >= _seconds(plans[0]):
+    better = min((each.objective_seconds for each in plans[1:]), default=None)
+    if better is None or better >= plans[0].objective_seconds:
         return f"already running, and no other plan is faster: {_figures(plans[0])}"
-    gain = 1 - better / _seconds(plans[0])
+    gain = 1 - better / plans[0].objective_seconds
     return f"already running, and the fastest other plan is only {gain:.0%} faster: {_figures(plans[0])}"
 
 
@@ -162,7 +152,7 @@ def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[R
     if alone is not None and objective != "fit":
         why_several = (
             f"faster than {name(topology, alone.memory[0].node_id)} alone "
-            f"({format_seconds(_seconds(choice))} instead of {format_seconds(_seconds(alone))}); "
+            f"({format_seconds(choice.objective_seconds)} instead of {format_seconds(alone.objective_seconds)}); "
         )
     elif too_small:
         seat = too_small[0].memory[0]
@@ -183,13 +173,9 @@ def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:
     assert prediction is not None
     if prediction.objective == "fit" and more:
         return f"needs {abs(more)} {'more' if more > 0 else 'fewer'} node{'s' if abs(more) > 1 else ''}: {links}"
-    if prediction.objective != "fit" and _seconds(other) > _seconds(choice) * (1 + 1e-9):
+    if prediction.objective != "fit" and other.objective_seconds > choice.objective_seconds * (1 + 1e-9):
         nodes = f"{more:+d} node{'s' if abs(more) > 1 else ''}, " if more else ""
-        return (
-            f"slower: {_requests(prediction)} takes {format_seconds(_seconds(other))} instead of "
-            f"{format_seconds(_seconds(choice))}; {nodes}"
-            f"{prediction.tokens_per_second_alone:.3g} tokens/s alone, {links}"
-        )
+        return f"slower: {_takes(other.prediction, choice.prediction)}; {nodes}{prediction.tokens_per_second_alone:.3g} tokens/s alone, {links}"
     if len(other.memory) == len(choice.memory) == 1:
         here, there = other.memory[0], choice.memory[0]
         if format_bytes(here.free_bytes) == format_bytes(there.free_bytes):
@@ -208,22 +194,21 @@ def _encoding(each: Plan) -> str:
 
 def other_encoding(choice: Plan, other: Plan) -> str:
     """Why the best plan with another encoding of activations was not chosen."""
-    encoding, prediction = other.placement.activations, other.prediction
-    assert prediction is not None
+    encoding = other.placement.activations
     how = "exact activations" if encoding == "exact" else f"activations as {encoding}"
-    verdict = "; the gain is too small" if _seconds(other) < _seconds(choice) else ""
-    return _clip(
-        f"with {how} {_requests(prediction)} takes {format_seconds(_seconds(other))} instead of "
-        f"{format_seconds(_seconds(choice))}{verdict}",
-        512,
+    verdict = "; the gain is too small" if other.objective_seconds < choice.objective_seconds else ""
+    return _clip(f"with {how} {_takes(other.prediction, choice.prediction)}{verdict}", 512)
+
+
+def _takes(other: Prediction | None, chosen: Prediction | None) -> str:
+    """`a request takes 5 s instead of 4 s`."""
+    assert other is not None
+    assert chosen is not None
+    is_batch = other.objective == "throughput" and other.concurrency > 1
+    what = f"a batch of {other.concurrency} requests" if is_batch else "a request"
+    return (
+        f"{what} takes {format_seconds(other.objective_seconds)} instead of {format_seconds(chosen.objective_seconds)}"
     )
-
-
-def _requests(prediction: Prediction) -> str:
-    """What `objective_seconds` is the time of."""
-    if prediction.objective != "throughput" or prediction.concurrency == 1:
-        return "a request"
-    return f"a batch of {prediction.concurrency} requests"
 
 
 def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: Prediction) -> Declined:
@@ -231,8 +216,7 @@ def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: P
     slower = with_it.objective_seconds / without.objective_seconds - 1 if without.objective_seconds else 0.0
     verdict = f"{slower:.2%} slower" if slower > 0 else "not faster"
     text = (
-        f"{name(topology, node.node_id)} would not help: with it {_requests(without)} takes "
-        f"{format_seconds(with_it.objective_seconds)} instead of {format_seconds(without.objective_seconds)} "
+        f"{name(topology, node.node_id)} would not help: with it {_takes(with_it, without)} "
         f"({verdict}; {with_it.tokens_per_second_alone:.3g} instead of {without.tokens_per_second_alone:.3g} tokens/s "
         f"alone)"
     )
@@ -288,13 +272,8 @@ def unasked_groups(
     topology: Topology, card: ModelCard, constraints: Constraints, workload: Workload, nodes: Sequence[NodeCard]
 ) -> str:
     """Why the planner compared no tensor group, although no option excluded them. Empty if there is nothing to say."""
-    if (
-        constraints.strategy
-        or constraints.channel
-        or constraints.layers
-        or workload.objective == "fit"
-        or len(nodes) < 2
-    ):
+    is_constrained = constraints.strategy or constraints.channel or constraints.layers
+    if is_constrained or workload.objective == "fit" or len(nodes) < 2:
         return ""
     if not card.tensor_degrees:
         return cannot_be_sharded(card)
@@ -330,14 +309,13 @@ def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[No
     """These nodes do not offer the channel."""
     if not node_ids:
         return "MLX's own channels connect several nodes, and there is only one."
-    report = "reports" if len(node_ids) == 1 else "report"
     if channel == JACCL:
         return (
-            f"{names(topology, node_ids)} {report} no RDMA over Thunderbolt. It needs Macs with macOS 26.2 on which "
+            f"{names(topology, node_ids)} {_verb(node_ids, 'reports', 'report')} no RDMA over Thunderbolt. It needs Macs with macOS 26.2 on which "
             f"`rdma_ctl enable` was run, with the Thunderbolt Bridge off and a subnet for each cable, and agents that "
             f"were then started with --trust-lan."
         )
-    allow = "does not allow it" if len(node_ids) == 1 else "do not allow it"
+    allow = _verb(node_ids, "does not allow it", "do not allow it")
     return (
         f"MLX's ring is not encrypted, and {names(topology, node_ids)} {allow}. Start the agent there with --trust-lan if "
         f"you trust everyone in this network, or use direct channels."
@@ -376,9 +354,7 @@ def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constrain
     total = sum(count for _, count in constraints.layers)
     if total > card.layer_count:
         why = f"these are {total}. Set fewer"
-    elif total < card.layer_count and {node.node_id for node in topology.nodes} <= {
-        one for one, _ in constraints.layers
-    }:
+    elif total < card.layer_count and topology.by_id.keys() <= dict(constraints.layers).keys():
         why = f"these are {total}, and no other node can take the rest. Set more"
     else:
         why = (
@@ -393,7 +369,7 @@ def _fetching(topology: Topology, card: ModelCard, each: Plan) -> str:
     fetching = {
         seat.node_id: None for seat in each.placement.seats if not stores_seat(topology.by_id[seat.node_id], card, seat)
     }
-    verb = "fetches" if len(fetching) == 1 else "fetch"
+    verb = _verb(fetching, "fetches", "fetch")
     return f"; {names(topology, list(fetching))} {verb} the files first" if fetching else ""
 
 
@@ -498,16 +474,15 @@ def _parts(memory: Sequence[SeatMemory]) -> str:
 def not_alive(topology: Topology, node_ids: Sequence[NodeId]) -> str:
     """Nodes that the operator or a placement names are not in the mesh."""
     return (
-        f"{names(topology, node_ids)} {_is(node_ids)} not in the mesh now. "
+        f"{names(topology, node_ids)} {_verb(node_ids, 'is', 'are')} not in the mesh now. "
         f"`meshinfer status` shows the {len(topology.nodes)} live nodes."
     )
 
 
 def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
     """Nodes are leaving, so they cannot take part."""
-    accepts = "accepts" if len(nodes) == 1 else "accept"
-    leaving = names(topology, [node.node_id for node in nodes])
-    return f"{leaving} {_is(nodes)} leaving the mesh and {accepts} no new layers."
+    are_leaving = _verb(nodes, "is leaving the mesh and accepts", "are leaving the mesh and accept")
+    return f"{names(topology, [node.node_id for node in nodes])} {are_leaving} no new layers."
 
 
 def without_engine(topology: Topology, engine: str, nodes: Sequence[NodeCard]) -> str:
@@ -539,7 +514,7 @@ def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[in
     if missing and missing[0] != (0, card.layer_count):
         return layers_lost(card.model_id, missing)
     others = [node.node_id for node in topology.nodes if any(held.model_id == card.model_id for held in node.models)]
-    other = f" ({names(topology, others)} {_hold(others)} another revision)" if others else ""
+    other = f" ({names(topology, others)} {_verb(others, 'holds', 'hold')} another revision)" if others else ""
     return (
         f"No live node holds the files of {card.model_id} with digest {card.digest[:16]}{other}. "
         f"Run `meshinfer models pull {card.model_id}` on a node with enough disk space."
@@ -549,7 +524,7 @@ def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[in
 def without_files(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
     """Nodes do not have the model's files, or have others."""
     return (
-        f"{names(topology, [node.node_id for node in nodes])} {_hold(nodes, negated=True)} the files of "
+        f"{names(topology, [node.node_id for node in nodes])} {_verb(nodes, 'does', 'do')} not hold the files of "
         f"{card.model_id} with digest {card.digest[:16]}. Run `meshinfer models pull {card.model_id}` there."
     )
 
@@ -573,7 +548,7 @@ def illegal_cuts(card: ModelCard, illegal: Sequence[int], bounds: Sequence[int])
 
 def exact_only(topology: Topology, nodes: Sequence[NodeId]) -> str:
     """These nodes do not support encoded activations."""
-    can = "knows" if len(nodes) == 1 else "know"
+    can = _verb(nodes, "knows", "know")
     return f"{names(topology, nodes)} {can} only exact activations. Update meshinfer there, or leave out --activations."
 
 
@@ -582,14 +557,8 @@ def other_strategy(strategy: str, actual: str) -> str:
     return f"These seats form a {actual} placement, not a {strategy} one."
 
 
-def _is(items: Sequence[object]) -> str:
-    return "is" if len(items) == 1 else "are"
-
-
-def _hold(items: Sequence[object], negated: bool = False) -> str:
-    if negated:
-        return "does not hold" if len(items) == 1 else "do not hold"
-    return "holds" if len(items) == 1 else "hold"
+def _verb(subjects: Sized, singular: str, plural: str) -> str:
+    return singular if len(subjects) == 1 else plural
 
 
 def _clip(text: str, length: int) -> str:

@@ -62,12 +62,9 @@ class Problem:
         self.prefill_chunk_tokens = prefill_chunk_tokens
         self.bounds = boundaries(card)
         self.nodes = tuple(nodes)
-        self.activations: ActivationEncoding
-        match constraints.activations:
-            case "" | "auto":
-                self.activations = "exact"
-            case encoding:
-                self.activations = encoding
+        self.index_of = {node.node_id: index for index, node in enumerate(nodes)}
+        asked = constraints.activations
+        self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
         terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches
         self.stage_hosts = StageHosts(card, workload, *terms)
         self.terms = self.stage_hosts.terms
@@ -233,11 +230,4 @@ def memory_in_turn(
 
 def slowest_link(rates: Sequence[LinkRates]) -> tuple[LinkSpeed, str]:
     """The worst latency, bandwidth and software cost of a group's links, and which of its speeds were not measured."""
-    return (
-        LinkSpeed(
-            max(each.speed.latency_seconds for each in rates),
-            min(each.speed.bandwidth_bytes_per_second for each in rates),
-            max(each.speed.message_seconds for each in rates),
-        ),
-        next((each.assumed for each in rates if each.assumed), ""),
-    )
+    return LinkSpeed.worst([each.speed for each in rates]), next((each.assumed for each in rates if each.assumed), "")

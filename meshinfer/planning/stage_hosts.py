@@ -301,12 +301,7 @@ Links = Mapping[tuple[int, int], LinkSpeed]
 
 def slowest_between(order: Sequence[int], links: Links) -> LinkSpeed:
     """The worst latency, bandwidth and software cost between these nodes: every rank waits for all others."""
-    found = [links[pair] for pair in permutations(order, 2)]
-    return LinkSpeed(
-        max(link.latency_seconds for link in found),
-        min(link.bandwidth_bytes_per_second for link in found),
-        max(link.message_seconds for link in found),
-    )
+    return LinkSpeed.worst([links[pair] for pair in permutations(order, 2)])
 
 
 def rank_order(nodes: Sequence[int], links: Links, message_bytes: float) -> tuple[int, ...]:

@@ -70,7 +70,13 @@ def _of_all_ranks(parts: Collection[HeldPart], layer_count: int) -> Iterator[tup
 
 def missing_ranges(stored: Iterable[tuple[int, int]], start: int, end: int) -> tuple[tuple[int, int], ...]:
     """The parts of `[start, end)` that are in none of the `stored` ranges."""
-    return tuple(_gaps(sorted(stored), start, end))
+    gaps: list[tuple[int, int]] = []
+    known = start
+    for first, last in (*sorted(stored), (end, end)):
+        if known < min(first, end):
+            gaps.append((known, min(first, end)))
+        known = max(known, last)
+    return tuple(gaps)
 
 
 def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
@@ -100,11 +106,3 @@ def has_files(node: NodeCard, placement: Placement, start: int, end: int, rank: 
         (part.model_id, part.digest) == model and part.has(start, end, rank, ranks)
         for part in (*node.parts, *node.rank_parts)
     )
-
-
-def _gaps(spans: Iterable[tuple[int, int]], start: int, end: int) -> Iterator[tuple[int, int]]:
-    known = start
-    for first, last in (*spans, (end, end)):
-        if known < min(first, end):
-            yield known, min(first, end)
-        known = max(known, last)

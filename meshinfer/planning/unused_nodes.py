@@ -15,7 +15,7 @@ from meshinfer.planning.pool_sizes import context_that_fits
 from meshinfer.planning.problem import Problem, memory_in_turn
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT
 
 MAX_REFUSALS_PER_NODE = 16
 """Number of nodes, largest first, for which the preview says why they cannot hold the model alone."""
@@ -30,7 +30,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     if chosen.placement.channel != DIRECT:  # `problem` has direct channels, and other nodes may offer no others
         return ()
     used = set(chosen.placement.node_ids)
-    index_of = {node.node_id: index for index, node in enumerate(problem.nodes)}
+    index_of = problem.index_of
     order = [problem.host(index_of[node_id]) for node_id in chosen.placement.node_ids if node_id in index_of]
     if len(order) != len(chosen.placement.seats) or chosen.placement.strategy != "pipeline":
         return ()
@@ -42,17 +42,14 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     position = {bound: place for place, bound in enumerate(problem.bounds)}
     ends = [(position[seat.start], position[seat.end]) for seat in chosen.placement.seats]
     level = float(max(host.chunk_cost(*each) for host, each in zip(order, ends, strict=True)))
+    weight = problem.terms.bottleneck_weight
     for index in idle[:MAX_DECLINED]:
         best: Pipeline | None = None
         orders = [(*order[:place], problem.host(index), *order[place:]) for place in range(len(order) + 1)]
         ranked = sorted((_hops(problem, stages), place) for place, stages in enumerate(orders))
         for hops, place in ranked[:PLACES_TRIED]:
-            slowest = (
-                max(problem.transfer(*pair) for pair in pairwise(orders[place]))
-                if problem.terms.bottleneck_weight
-                else 0
-            )
-            cuts = cuts_near(orders[place], hops, slowest, problem.terms.bottleneck_weight, level)
+            slowest = max(problem.transfer(*pair) for pair in pairwise(orders[place])) if weight else 0
+            cuts = cuts_near(orders[place], hops, slowest, weight, level)
             if cuts is not None and (best is None or cuts.cost < best.cuts.cost):
                 best = Pipeline(orders[place], cuts)
         if best is not None:
@@ -72,11 +69,10 @@ def too_small_alone(problem: Problem, node: NodeCard) -> Refusal:
 def mesh_too_small(problem: Problem) -> Refusal:
     """Refusal with what each node lacks, if the model is split over all nodes that can hold at least one block."""
     nodes = _by_free_memory(problem.nodes)
-    useful = {node.node_id for index, node in enumerate(problem.nodes) if problem.host(index).most_blocks}
-    chosen = [node for node in nodes if node.node_id in useful] or nodes[:1]
+    chosen = [node for node in nodes if problem.host(problem.index_of[node.node_id]).most_blocks] or nodes[:1]
     chosen = chosen[: min(len(problem.bounds) - 1, MAX_REFUSALS_PER_NODE)]
-    capacity_of = {node.node_id: problem.capacity(index) for index, node in enumerate(problem.nodes)}
-    cuts = balanced_cuts([capacity_of[node.node_id] for node in chosen], problem.bounds, must_fit=False)
+    capacities = [problem.capacity(problem.index_of[node.node_id]) for node in chosen]
+    cuts = balanced_cuts(capacities, problem.bounds, must_fit=False)
     assert cuts is not None, "there are at most as many nodes as blocks"
     memory = _memory_of(problem, chosen, cuts)
     fitting = fitting_context(problem)
@@ -104,19 +100,7 @@ def _hops(problem: Problem, stages: Sequence[StageHost]) -> int:
 
 def _memory_of(problem: Problem, nodes: Sequence[NodeCard], cuts: Sequence[int]) -> tuple[SeatMemory, ...]:
     """Memory that each of `nodes` needs if the model is cut over them in this way."""
-    layers = [problem.bounds[cut] for cut in cuts]
-    placement = Placement(
-        model_id=problem.card.model_id,
-        model_digest=problem.card.digest,
-        layer_count=problem.card.layer_count,
-        strategy="pipeline",
-        channel=DIRECT,
-        context_tokens=problem.workload.context_tokens,
-        concurrency=problem.workload.concurrency,
-        seats=tuple(
-            Seat(node.node_id, start, end) for node, start, end in zip(nodes, layers[:-1], layers[1:], strict=True)
-        ),
-    )
+    placement = problem.placement([problem.host(problem.index_of[node.node_id]) for node in nodes], cuts)
     return memory_in_turn(problem.card, placement, nodes, problem.prefill_chunk_tokens)
 
 

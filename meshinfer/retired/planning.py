@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.topology.placement import DIRECT
+from meshinfer.topology.speed import LinkSpeed
 
 
 def build_runs_only(strategy: str, channel: str) -> str:
@@ -26,3 +28,15 @@ def cycle_hops(order: Sequence[NodeId]) -> tuple[tuple[NodeId, NodeId], ...]:
     """The hops of one token: from each stage to the next, and from the last to the first. Skips hops within a node."""
     hops = zip(order, (*order[1:], order[0]), strict=True)
     return tuple((source, target) for source, target in hops if source != target)
+
+
+def tokens_per_second(
+    model: ModelWork,
+    stages: Sequence[StageSpeed],
+    hops: Sequence[LinkSpeed],
+    concurrency: int,
+    context: float,
+    in_flight: int = IN_FLIGHT,
+) -> float:
+    """Decode throughput of all sessions together, with the best number of micro-batches up to `in_flight`."""
+    return best_micro_batches(model, stages, hops, concurrency, context, in_flight)[1]

@@ -8,6 +8,7 @@ the weights, so a node has one `NodeSpeed` per format.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -134,3 +135,11 @@ class LinkSpeed:
     """β: bandwidth."""
     message_seconds: Seconds = 0.0
     """σ: software cost of one message, both ends together."""
+
+    @classmethod
+    def worst(cls, links: Sequence[LinkSpeed]) -> LinkSpeed:
+        return cls(
+            max(link.latency_seconds for link in links),
+            min(link.bandwidth_bytes_per_second for link in links),
+            max(link.message_seconds for link in links),
+        )

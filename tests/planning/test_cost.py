@@ -15,13 +15,13 @@ from meshinfer.planning.cost import (
     StageSpeed,
     _power,
     all_reduce_seconds,
+    best_micro_batches,
     decode_time,
     hop_seconds,
     layer_decode_seconds,
     layer_prefill_seconds,
     predict,
     prefill_time,
-    tokens_per_second,
     worth_moving,
 )
 from meshinfer.testing.phantoms import FAST, MIDDLING, SLOW, dense_model
@@ -216,10 +216,10 @@ def test_slow_link_limits_long_prompts():
 def test_micro_batches_increase_throughput():
     stages = [StageSpeed(0, 2, (NODE,)), StageSpeed(2, 4, (NODE,))]
     quick = [LinkSpeed(0.0, 1e12)] * 2
-    one, two = (tokens_per_second(MODEL, stages, quick, concurrency, 0) for concurrency in (1, 2))
+    one, two = (best_micro_batches(MODEL, stages, quick, concurrency, 0)[1] for concurrency in (1, 2))
     assert two >= 1.6 * one
     # With one micro-batch at a time, two sessions share each step.
-    together = tokens_per_second(MODEL, stages, quick, 2, 0, in_flight=1)
+    together = best_micro_batches(MODEL, stages, quick, 2, 0, in_flight=1)[1]
     assert together == pytest.approx(2 / sum(decode_time(MODEL, stage, 2, 0).seconds for stage in stages))
 
 
