@@ -44,11 +44,11 @@ SECTIONS = {
     "prefix-cache": Section("prefix_cache --stages 2"),
     "speculative-decoding": Section("speculative_decoding"),
     "failover": Section("failover short"),
-    "failover-long": Section("failover long --rounds 2"),
+    "failover-long": Section("failover long --rounds 2", "--rounds 1 --words 200"),
     "prediction": Section("prediction --only loopback --stages 1,3 --tokens 64", "--runs 1"),
     "memory": Section("memory --only smollm2-135m --nodes 2 --shapes 1x2048 4x256", "--shapes 1x512"),
     "planning": Section("planner --nodes 4 32 1000", "--repeats 1"),
-    "transfer": Section("transfers --mib 512"),
+    "transfer": Section("transfers --mib 512", "--rounds 1 --mib 128"),
     "idle": Section("idle --seats 3 --warm-up 40 --seconds 20", "--warm-up 5 --seconds 5"),
     "first-answer": Section("first_answer --installed --rounds 1"),
 }
@@ -61,7 +61,7 @@ def main() -> int:
     parser.add_argument(
         "--only", action="append", choices=SECTIONS, metavar="SECTION", help=f"repeatable: {', '.join(SECTIONS)}"
     )
-    parser.add_argument("--quick", action="store_true", help="one round of each section, to check that it works")
+    parser.add_argument("--quick", action="store_true", help="one short round of each section, to check that it works")
     parser.add_argument(
         "--write",
         action="store_true",
@@ -100,7 +100,7 @@ def measure(name: str, *, is_quick: bool) -> str:
         note("\n".join((f"Exit code {done.returncode}. The end of {log}:", *end, "")))
         return ""
     note(f"{time.monotonic() - began:.0f} s\n")
-    return table.read_text(encoding="utf-8").strip()
+    return "\n".join(line for line in table.read_text(encoding="utf-8").splitlines() if line.startswith("|"))
 
 
 def describe_run(*, is_quick: bool) -> str:

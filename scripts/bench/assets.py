@@ -61,7 +61,20 @@ def llama_cpp(*programs: str) -> Path:
             )
             run(sys.executable, "-m", "tarfile", "-e", f"{source}.tar.gz", directory)
         options = ("-DCMAKE_BUILD_TYPE=Release", "-DLLAMA_OPENSSL=OFF", "-DGGML_RPC=ON")
-        run("cmake", "-S", source / "vendor" / "llama.cpp", "-B", build, *options)
+        # This library parses arguments and chat templates. It is not measured, and optimising it would take most of the time.
+        hook = directory / "hook.cmake"
+        hook.write_text(
+            "cmake_language(DEFER CALL target_compile_options llama-common PRIVATE -O0)\n", encoding="utf-8"
+        )
+        run(
+            "cmake",
+            "-S",
+            source / "vendor" / "llama.cpp",
+            "-B",
+            build,
+            *options,
+            f"-DCMAKE_PROJECT_llama.cpp_INCLUDE={hook}",
+        )
         run("cmake", "--build", build, "--parallel", "2", "--target", *missing)
     return build / "bin"
 

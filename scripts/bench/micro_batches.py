@@ -115,7 +115,10 @@ class Pipeline(PipelineUnderTest):
         addresses = ("--listen", f"127.0.0.1:{port}", "--to", f"127.0.0.1:{offer.port}")
         delay = ("--delay", str(self.setup.delay_seconds), "--only", "up")
         self.proxies.append(
-            subprocess.Popen([sys.executable, "-m", "meshinfer_testing.real_agents.fault_proxy", *addresses, *delay])
+            subprocess.Popen(
+                [sys.executable, "-m", "meshinfer_testing.real_agents.fault_proxy", *addresses, *delay],
+                stdout=subprocess.DEVNULL,
+            )
         )
         while True:
             try:

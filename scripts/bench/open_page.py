@@ -99,12 +99,12 @@ def converse(page: Page) -> None:
     page.get_by_role("link", name="New chat").click()
     page.get_by_role("group", name="Messages").get_by_text("What would you like to know?").wait_for()
     page.get_by_label("Options").click()
-    page.get_by_label("Longest answer, in tokens").fill(ANSWER_TOKENS)
+    page.get_by_label("Max output tokens").fill(ANSWER_TOKENS)
     page.get_by_label("Options").click()
     page.get_by_label("Message", exact=True).fill(QUESTION)
     page.keyboard.press("Enter")
     # The speed of a short answer is not shown, but everything else is.
-    expect(page.get_by_role("article").last.get_by_text("first word after")).to_be_visible(timeout=ANSWER_MS)
+    expect(page.get_by_role("article").last.get_by_text("first token after")).to_be_visible(timeout=ANSWER_MS)
     expect(page.get_by_role("button", name="Send")).to_be_visible(timeout=ANSWER_MS)
     listed = page.get_by_role("navigation", name="Conversations").get_by_role("listitem")
     if listed.count() > CONVERSATIONS:
