@@ -21,13 +21,14 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.testing.exact_answers import exact_token
+from meshinfer.testing.exact_engine import ExactEngine
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, Sampling
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
-from tests.engine import exact_engine
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -46,13 +47,16 @@ class Subject:
     greedy: Callable[[Path, Sequence[int], int], list[int]]
 
 
+def exact_greedy(_directory: Path, prompt: Sequence[int], count: int) -> list[int]:
+    tokens = list(prompt)
+    for _ in range(count):
+        tokens.append(exact_token(tokens, GREEDY.seed) % VOCABULARY)
+    return tokens[len(prompt) :]
+
+
 SUBJECTS = {
     "mlx": Subject(partial(find_engine, "mlx"), write_tiny_llama, plain_greedy),
-    "exact": Subject(
-        exact_engine.ExactEngine,
-        partial(exact_engine.write_model, layers=LAYERS, vocab_size=VOCABULARY),
-        exact_engine.greedy,
-    ),
+    "exact": Subject(partial(ExactEngine, VOCABULARY), lambda directory: directory, exact_greedy),
 }
 
 

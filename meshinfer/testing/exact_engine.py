@@ -1,0 +1,216 @@
+"""An engine without a model: each token is `exact_token` of the seed and the tokens in the last stage's KV cache.
+
+A stage's activation for a token is a digest of all tokens in its KV cache up to that one, plus the number of its next layer.
+Each stage asserts that it receives what its own cache implies. So a wrong entry in any cache or replay log is found at once.
+
+Each session has a cache of its own, so the scheduler's layout of batches (`StepControl.operations`) is ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
+from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.testing.exact_answers import exact_token
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.wire.frames import Tensor, TensorSpec
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.steps import StepControl
+
+_PRIME = 2**31 - 1
+_LAYER_BYTES = 4
+"""KV cache of one token in one layer."""
+_DIGESTS = (Activations(("batch", "length")),)
+
+
+@dataclass(slots=True)
+class _Cache:
+    layers: range
+    tokens: list[int] = field(default_factory=list[int])
+    digests: list[int] = field(default_factory=list[int])
+    lowest: int = 0
+
+    @property
+    def length(self) -> int:
+        return len(self.tokens)
+
+    @property
+    def size_bytes(self) -> int:
+        return _LAYER_BYTES * len(self.layers) * len(self.tokens)
+
+    def copy(self) -> _Cache:
+        return _Cache(self.layers, list(self.tokens), list(self.digests))
+
+    def shorten(self, length: int) -> None:
+        del self.tokens[length:], self.digests[length:]
+
+    def append(self, tokens: Sequence[int]) -> None:
+        self.tokens += tokens
+        for token in tokens:
+            self.digests.append((48271 * (self.digests[-1] if self.digests else 0) + token + 1) % _PRIME)
+
+    def activations(self, layer: int, count: int) -> list[int]:
+        """The inputs of `layer` for the last `count` tokens."""
+        return [(digest + layer) % _PRIME for digest in self.digests[-count:]]
+
+
+class _Sampler:
+    """A row of logits is the sequence so far. Of the sampling parameters only the seed counts."""
+
+    waits_for_device = False
+
+    def sample(
+        self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, meanwhile: Any = None
+    ) -> list[Sample]:
+        del meanwhile
+        rows = zip(logits, inputs, strict=True)
+        return [Sample(exact_token(tokens, each.sampling.seed) % vocab_size) for tokens, each in rows]
+
+
+class _Drafter:
+    """The model itself, so all its draft tokens are accepted."""
+
+    def __init__(self, vocab_size: int) -> None:
+        self._vocab_size = vocab_size
+        self._cached: list[int] = []
+
+    def forget(self) -> None:
+        self._cached = []
+
+    def uncached(self, tokens: Sequence[int]) -> int:
+        del self._cached[shared_length(self._cached, list(tokens)) :]
+        return len(tokens) - len(self._cached)
+
+    def can_follow(self, tokens: Sequence[int], further: int) -> bool:
+        del tokens, further
+        return True
+
+    def prefill(self, tokens: Sequence[int], most: int) -> None:
+        self._cached = list(tokens[: len(self._cached) + most])
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        sequence = list(tokens)
+        for _ in range(most):
+            self._cached = list(sequence)
+            token = exact_token(sequence, sampling(sequence).sampling.seed) % self._vocab_size
+            if token in stops:
+                break
+            sequence.append(token)
+        return sequence[len(tokens) :]
+
+
+class ExactStage(PipelineStage):
+    """The layers of one seat. Its arrays are NumPy's, of int32."""
+
+    def __init__(self, load: LoadSeat, vocab_size: int = _PRIME) -> None:
+        placement = load.placement
+        seat = placement.seats[load.seat_index]
+        self._layers, self._ranks = range(seat.start, seat.end), seat.ranks
+        self._caches: dict[int, _Cache] = {}
+        self._exchange: Callable[[memoryview], Sequence[memoryview]] | None = None
+        self.vocab_size, self.sampler = vocab_size, _Sampler()
+        self.draft = _Drafter(vocab_size) if load.draft_path else None
+        self.inputs = _DIGESTS if seat.start else ()
+        self.outputs = _DIGESTS if seat.end < placement.layer_count else ()
+        self.cache_sizes = [CacheSize(_LAYER_BYTES) for _ in self._layers]
+        self.can_speculate, self.leads = True, seat.rank == 0
+        super().__init__(
+            max_rows=placement.concurrency, max_tokens=max_step_tokens(load), context_tokens=placement.context_tokens
+        )
+
+    @property
+    def cache_bytes(self) -> int:
+        return sum(cache.size_bytes for cache in self._caches.values())
+
+    @property
+    def batched_rows(self) -> int:
+        return len(self._caches)
+
+    def read_memory(self) -> MemoryReading:
+        return MemoryReading(self.cache_bytes + self.sessions.size_bytes, 0, 0, 0)
+
+    def warm_up(self, tokens: int) -> None:
+        del tokens
+
+    def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        size = tokens.size
+        assert self.least_of_ranks(size) == size, "the ranks of a tensor group compute different steps"
+        rows: list[list[int]] = []
+        for row, ((number, _, count), ids) in enumerate(zip(control.rows, tokens.tolist(), strict=True)):
+            cache = self._caches.get(number) or self._caches.setdefault(number, self.new_cache())
+            cache.append(ids[:count])
+            if carried:
+                expected = cache.activations(self._layers.start, count)
+                assert carried[0][row, :count].tolist() == expected, f"the stages disagree about session {number}"
+            if self.outputs:
+                rows.append(cache.activations(self._layers.stop, count) + [0] * (len(ids) - count))
+            elif control.samples:
+                rows += [cache.tokens[: cache.length - later] for later in reversed(range(count))]
+        return (self.token_array(rows),) if self.outputs else rows or None
+
+    def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
+        return np.array(rows, np.int32)
+
+    def to_tensors(self, arrays: Sequence[Array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
+        del encoding
+        return tuple(Tensor(TensorSpec("int32", array.shape), memoryview(array.tobytes())) for array in arrays)
+
+    def from_tensors(self, tensors: Sequence[Tensor]) -> Sequence[Array]:
+        return [np.ndarray(tensor.spec.shape, np.int32, tensor.data) for tensor in tensors]
+
+    def new_cache(self) -> _Cache:
+        return _Cache(self._layers)
+
+    def attach(self, session: int, cache: _Cache, length: int, batch: int) -> None:
+        del batch
+        cache.shorten(length)
+        self._caches[session] = cache
+
+    def truncate(self, session: int, length: int) -> None:
+        self._caches[session].shorten(length)
+
+    def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> Mapping[int, _Cache]:
+        del lengths
+        ended = {number: self._caches.pop(number) for number in control.ended if number in self._caches}
+        return {number: cache for number, cache in ended.items() if number in keep}
+
+    def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, _Cache]:
+        caches, self._caches = self._caches, {}
+        return {number: cache for number, cache in caches.items() if lengths.get(number) == cache.length > 0}
+
+    def least_of_ranks(self, value: int) -> int:
+        if self._ranks == 1:
+            return value
+        assert self._exchange is not None
+        return min(value, *(int.from_bytes(other) for other in self._exchange(memoryview(value.to_bytes(8)))))
+
+    def set_exchange(self, exchange: Callable[[memoryview], Sequence[memoryview]] | None) -> None:
+        self._exchange = exchange
+
+
+@dataclass(frozen=True, slots=True)
+class ExactEngine:
+    """Only what a seat needs of an engine: it neither describes models nor measures speeds."""
+
+    vocab_size: int = _PRIME
+    reporting_out_of_memory = nullcontext
+
+    def load(self, load: LoadSeat, progress: Callable[[int, int, int], None], _files_pending: Any) -> ExactStage:
+        progress(0, 0, 0)
+        return ExactStage(load, self.vocab_size)
+
+    def rebind(self, _load: LoadSeat) -> None: ...
