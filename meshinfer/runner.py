@@ -28,7 +28,6 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
@@ -235,14 +234,7 @@ def _work(
     while True:
         rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
         before = load.placement
-        load = replace(
-            load,
-            epoch=rebind.epoch,
-            placement=rebind.placement,
-            seat_index=rebind.seat_index,
-            in_flight=rebind.in_flight,
-            working_bytes=rebind.working_bytes,
-        )
+        load = load.rebound(rebind)
         load.placement.validate()
         after = load.placement
         if (_share(load), after.model_digest, after.engine) != (share, before.model_digest, before.engine):

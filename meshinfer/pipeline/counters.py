@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 
 from meshinfer.pipeline.step_timeout import context_factor
 from meshinfer.system.memory import peak_resident_bytes, resident_bytes
@@ -42,6 +42,8 @@ class RunnerCounters:
     timer: Callable[[], float] = time.perf_counter
     """The engine's clock (`engine.mlx.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
     computing_seconds: float = 0.0
+    clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
+    """The time in seconds. Simulations have a virtual one."""
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
@@ -54,13 +56,13 @@ class RunnerCounters:
     def begin_step(self, tokens: int, context_tokens: int = 0) -> None:
         """`tokens`: prompt tokens or draft tokens of the step; 0 for a step that only samples. It attends to `context_tokens`."""
         self._busy_context_tokens = context_tokens
-        self.busy_tokens, self.busy_since = tokens, time.monotonic()
+        self.busy_tokens, self.busy_since = tokens, self.clock()
         self._computing_since = self.timer()
 
     def end_step(self, *, decode: bool) -> None:
         """The current step has passed this stage."""
         assert self.busy_since is not None
-        seconds, computing = time.monotonic() - self.busy_since, self.timer() - self._computing_since
+        seconds, computing = self.clock() - self.busy_since, self.timer() - self._computing_since
         tokens = self.busy_tokens
         self.be_idle()
         self.steps += 1
@@ -83,7 +85,7 @@ class RunnerCounters:
 
     def go_on(self) -> None:
         """The current step continues after a `wait`."""
-        self.busy_since = time.monotonic() - self._busy_before_wait
+        self.busy_since = self.clock() - self._busy_before_wait
 
     def be_idle(self) -> None:
         """No step is running: it has ended, or its instance has."""
@@ -92,7 +94,7 @@ class RunnerCounters:
     @property
     def busy_seconds(self) -> float:
         since = self.busy_since
-        return 0.0 if since is None else time.monotonic() - since
+        return 0.0 if since is None else self.clock() - since
 
     @property
     def decode_factor(self) -> float:
@@ -103,8 +105,11 @@ class RunnerCounters:
         return context_factor(self._busy_context_tokens, self._prompt_context_tokens)
 
     def heartbeat(self) -> Heartbeat:
+        return self.heartbeat_with(resident_bytes(), peak_resident_bytes())
+
+    def heartbeat_with(self, resident_bytes: int, peak_process_bytes: int) -> Heartbeat:
         own = {name: getattr(self, name) for name in _REPORTED}
-        return Heartbeat(**own, resident_bytes=resident_bytes(), peak_process_bytes=peak_resident_bytes())
+        return Heartbeat(**own, resident_bytes=resident_bytes, peak_process_bytes=peak_process_bytes)
 
 
-_REPORTED = {field.name for field in fields(Heartbeat)} - {"resident_bytes", "peak_process_bytes"}
+_REPORTED = {each.name for each in fields(Heartbeat)} - {"resident_bytes", "peak_process_bytes"}

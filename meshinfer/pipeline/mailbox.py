@@ -61,9 +61,10 @@ Mail = Opened | Arrived | Broken | Rebind | OriginGone | GrammarPrepared
 
 
 class Mailbox:
-    """Filled by reader threads, emptied by the engine thread."""
+    """Filled by reader threads, emptied by the engine thread. Simulations have one thread, so theirs is not bounded."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_bounded: bool = True) -> None:
+        self._is_bounded = is_bounded
         self._changed = threading.Condition()
         self._seats: deque[Mail] = deque()
         self._origins: deque[Mail] = deque()
@@ -83,7 +84,7 @@ class Mailbox:
                 lane, limit = self._origins, ORIGINS_LANE_RECORDS
             else:
                 lane, limit = self._seats, SEATS_LANE_FRAMES
-            if isinstance(mail, Arrived):
+            if self._is_bounded and isinstance(mail, Arrived):
                 self._changed.wait_for(lambda: len(lane) < limit)
             lane.append(mail)
             self._changed.notify_all()

@@ -139,6 +139,11 @@ class FirstStage:
         return len(self._waiting)
 
     @property
+    def sessions(self) -> list[ScheduledSession]:
+        """Sessions of clients that wait or run."""
+        return [session for session in (*self._waiting, *self._running.values()) if not session.only_completes]
+
+    @property
     def micro_batches(self) -> int:
         """Number of micro-batches with sessions."""
         return self._batches.in_use

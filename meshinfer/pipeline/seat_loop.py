@@ -22,7 +22,6 @@ epoch.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -94,9 +93,11 @@ class SeatLoop:
         load: the seat and its instance.
         stepper: the loaded layers.
         mailbox: everything from other threads.
-        progress: the counters that heartbeats report.
+        progress: the counters that heartbeats report, and the clock.
         tell: sends a message to the agent, without waiting.
         grammars: of the sessions that are sampled here. Without them, answers cannot be held to a grammar.
+        sleep: blocks this thread for some seconds.
+        exchange: connects the ranks of a group.
     """
 
     def __init__(
@@ -107,7 +108,11 @@ class SeatLoop:
         progress: RunnerCounters,
         tell: Callable[[RunnerMessage], None],
         grammars: Grammars | None = None,
+        *,
+        sleep: Callable[[float], None] = pause,
+        exchange: Callable[..., RankExchange] = RankExchange,
     ) -> None:
+        self._now, self._sleep, self._exchange = progress.clock, sleep, exchange
         self._load = load
         self._stepper = stepper
         self._mailbox = mailbox
@@ -125,7 +130,7 @@ class SeatLoop:
         stepper.set_stage(index, last + 1)
         concurrency, context_tokens = load.placement.concurrency, load.placement.context_tokens
         stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
-        self._first_stage = FirstStage(load, stepper, self._run_step, self._wait) if own == 0 else None
+        self._first_stage = FirstStage(load, stepper, self._run_step, self._wait, self._now) if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
             if own == stages[last][0]
@@ -165,6 +170,11 @@ class SeatLoop:
         self._broken = ""
         """Why this instance cannot continue; empty while it can."""
         self._refreshed_at = 0.0
+
+    @property
+    def first_stage(self) -> FirstStage | None:
+        """The scheduler, on the first seat."""
+        return self._first_stage
 
     @property
     def _has_all_channels(self) -> bool:
@@ -277,13 +287,13 @@ class SeatLoop:
             self._linked()
 
     def _linked(self) -> None:
-        self._stepper.sessions.count_down(time.monotonic())
+        self._stepper.sessions.count_down(self._now())
         self._tell(Linked(self._load.epoch))
         if not self._progress.prompt_tokens:  # this delays nobody: meanwhile the origins learn that the seat is ready
             self._warm_up()
         if self._in_group_with:
             others = [self._seat_channels[f"sums with {other}"] for other in self._in_group_with]
-            sums = RankExchange(self._load.epoch, others, self._progress, self._check_neighbours)
+            sums = self._exchange(self._load.epoch, others, self._progress, self._check_neighbours)
             self._stepper.set_exchange(sums.exchange)
             if (kind := self._load.placement.channel) != DIRECT:
                 rank = sum(other < self._load.seat_index for other in self._in_group_with)
@@ -472,7 +482,7 @@ class SeatLoop:
         self._tell(ChannelLost(self._load.epoch, error.role, error.seat, error.reason[:512], error.unanswered))
         self._drop_sessions(self._broken)
         if error.unanswered:
-            pause(REASON_FIRST_SECONDS)
+            self._sleep(REASON_FIRST_SECONDS)
         for channel in self._seat_channels.values():
             channel.end("the pipeline is broken")
         if self._engine_channel:
@@ -485,14 +495,14 @@ class SeatLoop:
                 part.fail_all("peer_lost", why[:2048])
         if self._first_stage is not None:
             # Steps in flight will never be answered: start with an empty scheduler.
-            self._first_stage = FirstStage(self._load, self._stepper, self._run_step, self._wait)
+            self._first_stage = FirstStage(self._load, self._stepper, self._run_step, self._wait, self._now)
         self._progress.busy_since = None
         self._refreshed_at = 0.0
 
     def _refresh(self) -> None:
         """Update the counters: all of them only if the last update is old enough."""
         self._count_sessions()
-        now = time.monotonic()
+        now = self._now()
         if now - self._refreshed_at < REFRESH_SECONDS:
             return
         self._refreshed_at = now

@@ -5,7 +5,7 @@ Each message is length-prefixed msgpack. The socket closes when either process e
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
@@ -54,6 +54,10 @@ class LoadSeat:
     """For the first stage: the directory of the draft model. Empty: none."""
     working_bytes: Annotated[int, at_least(0)] = 0
     """Memory that the planner has counted for the KV pool and a prefill together. 0: not known."""
+
+    def rebound(self, rebind: Rebind) -> LoadSeat:
+        """The seat that the same layers serve in the next epoch."""
+        return replace(self, **{field.name: getattr(rebind, field.name) for field in fields(rebind)})
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ import os
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import patch
 
@@ -24,7 +23,6 @@ from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.engine.mlx.structure import Structure, arrays_in
-from meshinfer.pipeline import scheduler as first_stage
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.mailbox import Arrived, Mailbox, Opened
@@ -134,8 +132,7 @@ class Instance:
 
     def work(self, until: Callable[[], bool] = lambda: False) -> None:
         """Run until the condition holds, or nothing is left to do."""
-        clock = SimpleNamespace(monotonic=lambda: next(self._clock))  # the same order of steps in every run
-        with patch.object(first_stage, "time", clock), self._at(0):
+        with self._at(0):
             while not until():
                 self._loops[0]._work()
                 if not cast("Any", self._loops[0]._first_stage).has_work:
@@ -193,7 +190,8 @@ class Instance:
         for seat, stepper in enumerate(self.steppers):
             with self._at(seat):
                 load, mailbox = replace(self._load, seat_index=seat), self._mailboxes[seat]
-                self._loops.append(SeatLoop(load, stepper, mailbox, RunnerCounters(), lambda _: None, self._grammars))
+                counters = RunnerCounters(clock=self._clock.__next__)  # the same order of steps in every run
+                self._loops.append(SeatLoop(load, stepper, mailbox, counters, lambda _: None, self._grammars))
         for seat in reversed(range(last + 1)):
             with self._at(seat):
                 for channel in channels[seat]:
