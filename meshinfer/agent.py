@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import pickle
 import random
 import socket
 import sys
@@ -49,6 +48,7 @@ from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,
     keep_running,
+    receive_settings,
     take_device,
     wait_for_nodes,
     warn_of_unused,
@@ -67,10 +67,10 @@ from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
-from meshinfer.system.async_processes import wait_for_end_of_stdin
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.memory import map_large_blocks
 from meshinfer.system.power import stay_awake, until_low
+from meshinfer.system.processes import MessageSocket, parent_socket
 from meshinfer.system.signals import on_terminate
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.text_process import TextProcesses
@@ -84,6 +84,7 @@ from meshinfer.transport.mesh_key import load_or_make, remember
 from meshinfer.transport.origin_channel import open_origin_channel
 from meshinfer.transport.probe_channel import ProbeListener
 from meshinfer.transport.shared_port import SharedPort
+from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.messages import ChannelOffer, HubModel, ModelInfo
 
 SWITCH_SECONDS = 0.0005
@@ -538,18 +539,19 @@ async def _look_around(
 
 
 def main() -> None:
-    """Run the agent of a further GPU until its standard input closes."""
-    settings, further, level = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the agent that has started this process
+    """Run the agent of a further GPU until the main node closes its socket."""
+    main_node = parent_socket(sys.argv[1])
+    settings, further, level = receive_settings(MessageSocket(main_node, MAX_MESSAGE_BYTES))
     logging.basicConfig(level=logging.ERROR, format="%(levelname)s %(message)s")
     logging.getLogger("meshinfer").setLevel(level)
 
-    async def leave_with_stdin(scope: trio.CancelScope) -> None:
-        await wait_for_end_of_stdin()
+    async def leave_with_main_node(scope: trio.CancelScope) -> None:
+        await trio.lowlevel.wait_readable(main_node)  # it sends nothing more
         scope.cancel()
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(leave_with_stdin, nursery.cancel_scope)
+            nursery.start_soon(leave_with_main_node, nursery.cancel_scope)
             token = trio.lowlevel.current_trio_token()
             # A service manager sends this to all processes of the service.
             on_terminate(lambda: token.run_sync_soon(nursery.cancel_scope.cancel))

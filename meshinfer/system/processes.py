@@ -271,7 +271,7 @@ def last_line(output: bytes) -> bytes:
     return output.strip().rpartition(b"\n")[2]
 
 
-def reported_error(line: bytes) -> MeshinferError | None:
+def reported_error(line: bytes | str) -> MeshinferError | None:
     """The error in a line of `error_line`; None for any other line."""
     try:
         error: Any = json.loads(line)["error"]

@@ -53,17 +53,26 @@ class TokenBytes:
         self._anchor = None if self._byte_level else self._find_anchor(tokenizer)
         self.of = lru_cache(maxsize=_CACHED)(self._of)
 
-    def __getstate__(self) -> dict[str, Any]:
-        state = {name: value for name, value in vars(self).items() if name != "of"}
-        if self._byte_level:  # loading a decoder imports `tokenizers`
-            state["_decoder"] = None
-        if not isinstance(self._pieces, _Pieces):
-            state["_pieces"] = _Pieces(self._pieces)
-        return state
+    def table(self) -> dict[str, Any]:
+        """Plain values, from which `from_table` makes a copy in another process. Takes 0.2 s for 256,000 tokens."""
+        assert not isinstance(self._pieces, _Pieces)
+        decoder = None if self._byte_level else self._decoder  # loading a decoder imports `tokenizers`
+        return {
+            "pieces": _joined_pieces(self._pieces),
+            "decoder": decoder and decoder.__getstate__(),
+            "silent": tuple(self._silent),
+            "kind": (self._byte_level, self._byte_fallback, self._anchor),
+        }
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+    @classmethod
+    def from_table(cls, table: dict[str, Any]) -> TokenBytes:
+        self = cls.__new__(cls)
+        self._pieces = _Pieces(*table["pieces"])
+        self._decoder = table["decoder"] and _load_decoder(table["decoder"])
+        self._silent = frozenset(table["silent"])
+        self._byte_level, self._byte_fallback, self._anchor = table["kind"]
         self.of = lru_cache(maxsize=_CACHED)(self._of)
+        return self
 
     def _of(self, token_id: int, first: bool) -> bytes | None:
         """Bytes that `token_id` adds to the text; `first`: it begins the text. None for silent and unknown tokens."""
@@ -96,17 +105,29 @@ class TokenBytes:
         return None
 
 
+def _load_decoder(state: bytes) -> Decoder:
+    from tokenizers import decoders  # noqa: PLC0415 - an agent needs it only for models that are not byte-level
+
+    decoder: Any = decoders.Sequence([])
+    decoder.__setstate__(state)  # replaces it with a decoder of any kind
+    return decoder
+
+
+def _joined_pieces(tokenizer: Tokenizer) -> tuple[str, bytes]:
+    """The arguments of `_Pieces`: all tokens in one text, and where each ends."""
+    pieces = list(map(tokenizer.id_to_token, range(tokenizer.get_vocab_size())))
+    if None in pieces:  # some ids are not used, and higher ones are
+        pieces = list(map(tokenizer.id_to_token, range(max(tokenizer.get_vocab().values()) + 1)))
+    known = [piece or "" for piece in pieces]
+    return "".join(known), array("I", accumulate(map(len, known), initial=0)).tobytes()
+
+
 class _Pieces:
     """The tokens of a vocabulary as it writes them, in 20 bytes each instead of 300."""
 
-    def __init__(self, tokenizer: Tokenizer) -> None:
-        """This takes 0.2 s for 256,000 tokens."""
-        pieces = list(map(tokenizer.id_to_token, range(tokenizer.get_vocab_size())))
-        if None in pieces:  # some ids are not used, and higher ones are
-            pieces = list(map(tokenizer.id_to_token, range(max(tokenizer.get_vocab().values()) + 1)))
-        known = [piece or "" for piece in pieces]
-        self._text = "".join(known)
-        self._ends = array("I", accumulate(map(len, known), initial=0))
+    def __init__(self, text: str, ends: bytes) -> None:
+        self._text = text
+        self._ends = array("I", ends)
 
     def id_to_token(self, token_id: int) -> str | None:
         if not 0 <= token_id < len(self._ends) - 1:

@@ -6,7 +6,7 @@ meanwhile. `encode_batch_fast` releases it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import BadInput
 
@@ -31,10 +31,7 @@ class PromptTooLong(BadInput):
     def __init__(self, tokens: int, most_tokens: int) -> None:
         super().__init__(f"the prompt has about {tokens} tokens", expected=f"at most {most_tokens}")
         self.tokens = tokens
-        self._most_tokens = most_tokens
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return PromptTooLong, (self.tokens, self._most_tokens)
+        self.most_tokens = most_tokens
 
 
 def without_lone_surrogates(text: str) -> str:

@@ -1,41 +1,38 @@
-"""The process that tokenises the prompts for one model: `python -m meshinfer.text.prompt_process FD…`.
+"""The process that tokenizes the prompts for one model: `python -m meshinfer.text.prompt_process FD…`.
 
-Its agent sends requests over the inherited sockets, each the name of a method, its arguments and its options, and gets
-`(True, result)` or `(False, error)`. After the request `load`, the methods of `TextModel` can be called. Each socket has one request at
-a time. The process ends when the agent closes one of them, and when it has had no request for a while.
+A request is the name of a method, its arguments and its options, as in `wire.large_values`. The reply is one of
+
+    ("result", value)
+    ("too long", (tokens, limit))    `PromptTooLong`
+    ("error", text)                  `error_line` of another `MeshinferError`, or the text of a bug
+
+After the request `load`, the methods of `TextModel` can be called. Each socket has one request at a time. The process ends
+when the agent closes one of them, and when it has had no request for a while.
 """
 
 from __future__ import annotations
 
 import os
-import pickle
-import socket
 import sys
 import threading
 import time
 import traceback
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.threads import pause
-from meshinfer.system.processes import (
-    parent_socket,
-)
+from meshinfer.system.processes import MessageSocket, error_line, parent_socket
+from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.model import TextModel
 from meshinfer.text.tokenizer import vocabulary_difference
+from meshinfer.wire.large_values import STEP_BYTES, pack, receive_value, send_packed
 
 IDLE_SECONDS = 3600.0
 """Without prompts, the process ends after this time, which frees 100 to 300 MB. The next prompt starts another one, and waits for
 up to a second."""
 _LOOK_SECONDS = 60.0
-
-
-class _Unpickler(pickle.Unpickler):
-    """Joins long texts, which come in pieces."""
-
-    def persistent_load(self, pid: tuple[str, ...]) -> str:
-        return "".join(pid)
 
 
 class _PromptServer:
@@ -50,39 +47,42 @@ class _PromptServer:
         while time.monotonic() - self._last < IDLE_SECONDS:
             pause(_LOOK_SECONDS)
 
-    def serve(self, connection: socket.socket) -> None:
+    def serve(self, connection: MessageSocket) -> None:
         try:
-            with connection, connection.makefile("rwb") as stream:
-                while True:
-                    name, arguments, options = _Unpickler(stream).load()
-                    self._last = time.monotonic()
-                    pickle.dump(self._answer(name, arguments, options), stream)
-                    stream.flush()
-                    self._last = time.monotonic()
+            while True:
+                name, arguments, options = receive_value(connection)
+                self._last = time.monotonic()
+                send_packed(connection, self._reply(name, arguments, options))
+                self._last = time.monotonic()
         except (EOFError, OSError):
             os._exit(0)  # the agent is gone, or does not need this model any more
 
-    def _answer(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> tuple[bool, Any]:
+    def _reply(self, name: str, arguments: list[Any], options: dict[str, Any]) -> bytes:
+        if name == "breaker_bits":  # its argument is the key of a cache
+            arguments = [tuple(each) for each in arguments]
         try:
             others = {"load": self._load, "vocabulary_difference": vocabulary_difference}
-            return True, (others.get(name) or getattr(self._model, name))(*arguments, **options)
+            return pack(("result", (others.get(name) or getattr(self._model, name))(*arguments, **options)))
+        except PromptTooLong as error:
+            return pack(("too long", (error.tokens, error.most_tokens)))
         except MeshinferError as error:
-            return False, error
+            return pack(("error", error_line(error)))
         except Exception as error:  # noqa: BLE001 - the agent must learn of any error
             traceback.print_exc()
-            return False, RuntimeError(f"{type(error).__name__}: {error}"[:2048])
+            return pack(("error", f"{type(error).__name__}: {error}"[:2048]))
 
     def _load(self, directory: Path) -> dict[str, Any]:
         self._model = TextModel.load(directory)
-        return self._model.for_answers()
+        facts = self._model.for_answers()
+        return facts | {"_token_bytes": facts["_token_bytes"].table(), "call_format": asdict(facts["call_format"])}
 
 
 def main() -> None:
-    orders = _PromptServer()
+    server = _PromptServer()
     for descriptor in sys.argv[1:]:
-        connection = parent_socket(descriptor)
-        threading.Thread(target=orders.serve, args=(connection,), name=f"orders {descriptor}").start()
-    orders.wait_until_idle()
+        connection = MessageSocket(parent_socket(descriptor), STEP_BYTES)
+        threading.Thread(target=server.serve, args=(connection,), name=f"requests {descriptor}").start()
+    server.wait_until_idle()
     os._exit(0)
 
 

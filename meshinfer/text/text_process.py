@@ -1,4 +1,4 @@
-"""The text side of a model whose prompts are tokenised in a process of their own.
+"""The text side of a model whose prompts are tokenized in a process of their own.
 
 `tokenizers` holds the GIL while it reads a vocabulary: 0.1 s for 49,000 tokens, 0.6 s for 128,000. In the
 agent, nothing else would run meanwhile, so all responses would pause. Tokens become text in the agent itself, from a table of
@@ -8,28 +8,28 @@ the vocabulary: that happens for every token, and must not wait for another proc
 from __future__ import annotations
 
 import logging
-import pickle
 import queue
 import threading
+import weakref
 from functools import lru_cache
-from io import BufferedRWPair
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.long_text import STEP_CHARACTERS, pieces_of
-from meshinfer.system.processes import (
-    SOCKET_ARGUMENT,
-    module_command,
-    start_child,
-)
+from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_command, reported_error, start_child
+from meshinfer.text.detokenizer import TokenBytes
+from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.files import tokenizer_time
 from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.wire.large_values import STEP_BYTES, pack_in_steps, receive_value, send_packed
 
 log = logging.getLogger(__name__)
 
 _CONNECTIONS = 8
-"""Prompts of one model that are tokenised at the same time; others wait. Long ones take up to a second."""
+"""Prompts of one model that are tokenized at the same time; others wait. Long ones take up to a second."""
 
 
 class _Ended(MeshinferError):
@@ -37,23 +37,9 @@ class _Ended(MeshinferError):
 
     def __init__(self) -> None:
         super().__init__(
-            "the process that tokenises prompts has ended",
+            "the process that tokenizes prompts has ended",
             do="try again; if it happens again, check whether this machine has enough memory",
         )
-
-
-class _Pickler(pickle.Pickler):
-    """Pickles values of any size, and lets other threads take the GIL between them."""
-
-    def __init__(self, stream: BufferedRWPair) -> None:
-        super().__init__(stream, protocol=5)
-        self.fast = True
-        """Disable pickle's memo. Resizing it holds the GIL, for 0.1 s with a million strings."""
-
-    def persistent_id(self, obj: Any) -> tuple[str, ...] | None:
-        if not isinstance(obj, str) or len(obj) <= STEP_CHARACTERS:
-            return None
-        return tuple(pieces_of(obj))
 
 
 class PromptProcess:
@@ -61,15 +47,15 @@ class PromptProcess:
 
     def __init__(self) -> None:
         """Start the process. Raises MeshinferError if that fails."""
-        self._free: queue.SimpleQueue[BufferedRWPair] = queue.SimpleQueue()
+        self._free: queue.SimpleQueue[MessageSocket] = queue.SimpleQueue()
         command = module_command("meshinfer.text.prompt_process", SOCKET_ARGUMENT)
         try:
             self._process, connections = start_child(command, sockets=_CONNECTIONS)
         except OSError as error:
-            raise MeshinferError(f"no process can be started to tokenise prompts: {error}") from error
+            raise MeshinferError(f"no process can be started to tokenize prompts: {error}") from error
         for connection in connections:
-            with connection:  # it stays open as long as its file
-                self._free.put(connection.makefile("rwb"))
+            self._free.put(MessageSocket(connection, STEP_BYTES))
+            weakref.finalize(self, connection.close)
         threading.Thread(target=self._process.wait, name="end of a prompt process", daemon=True).start()
 
     @property
@@ -82,11 +68,11 @@ class PromptProcess:
         Raises:
             _Ended: the process has ended. Or any error of the method.
         """
+        request = pack_in_steps((name, arguments, options))
         connection = self._free.get()
         try:
-            _Pickler(connection).dump((name, arguments, options))
-            connection.flush()
-            has_worked, answer = pickle.load(connection)  # noqa: S301 - from our own process
+            send_packed(connection, request)
+            outcome, value = receive_value(connection, as_tuples=True)
         except (EOFError, OSError):
             raise _Ended from None
         except BaseException:
@@ -94,9 +80,11 @@ class PromptProcess:
             raise
         finally:
             self._free.put(connection)
-        if not has_worked:
-            raise answer
-        return answer
+        if outcome == "result":
+            return value
+        if outcome == "too long":
+            raise PromptTooLong(*value)
+        raise reported_error(value) or RuntimeError(value)
 
 
 class TextProcess(TextSide):
@@ -111,7 +99,10 @@ class TextProcess(TextSide):
         self._directory = directory
         self._process = process or PromptProcess()
         self._starting = threading.Lock()
-        vars(self).update(self._ask("load", directory))
+        facts = self._ask("load", directory)
+        facts["_token_bytes"] = TokenBytes.from_table(facts["_token_bytes"])
+        facts["call_format"] = msgspec.convert(facts["call_format"], CallFormat)
+        vars(self).update(facts)
 
     def render_chat(self, *arguments: Any, **options: Any) -> tuple[int, ...]:
         return self._ask("render_chat", *arguments, **options)
@@ -138,7 +129,7 @@ class TextProcess(TextSide):
         try:
             return process.ask(name, *arguments, **options)
         except _Ended:
-            log.info("the process that tokenises prompts has ended, and is started again")
+            log.info("the process that tokenizes prompts has ended, and is started again")
         with self._starting:
             if self._process is process:
                 started = PromptProcess()
@@ -163,7 +154,7 @@ class TextProcesses:
 
 
 def vocabulary_difference(one: Path, other: Path) -> str:
-    """As `tokenizer_files.vocabulary_difference`, in another process."""
+    """As `tokenizer.vocabulary_difference`, in another process."""
     return _difference(one, other, tokenizer_time(one), tokenizer_time(other))
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -74,7 +72,7 @@ def _with_unused_ids() -> Tokenizer:
 @pytest.mark.parametrize("make", [tiny_tokenizer, sentencepiece_tokenizer, _metaspace, _word_pieces, _with_unused_ids])
 def test_another_process_gets_the_same_text_for_each_token(make):
     here = TokenBytes(make(), (2,))
-    there = pickle.loads(pickle.dumps(here))
+    there = TokenBytes.from_table(here.table())
     ids = range(300)
     assert [there.of(token_id, False) for token_id in ids] == [here.of(token_id, False) for token_id in ids]
     assert [there.of(token_id, True) for token_id in ids] == [here.of(token_id, True) for token_id in ids]

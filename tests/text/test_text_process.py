@@ -33,6 +33,7 @@ def test_prompts_and_answers_are_those_of_the_model(directory: Path, separate: T
     long = "hello é " * 35_000  # it is sent in pieces
     assert separate.encode_text(long) == model.encode_text(long)
     assert separate.encode_answer("hello") == model.encode_answer("hello")
+    assert separate.breaker_bits(("\n", "e")) == model.breaker_bits(("\n", "e"))
     assert separate.stop_token_ids == model.stop_token_ids
     assert [separate.token_text(each) for each in range(300)] == [model.token_text(each) for each in range(300)]
     assert separate.call_format == model.call_format

@@ -4,7 +4,7 @@
         └─ python -m meshinfer.agent ── a further node: `NAME-gpu1`, with its identity in HOME/gpus/UUID
 
 A further node is a whole agent with the main node's settings, mesh key and model store. It offers only its own GPU's memory,
-and never falls back to the CPU, whose memory another node may offer. It reads its settings from standard input, and leaves when
+and never falls back to the CPU, whose memory another node may offer. It gets its settings over a socket, and leaves when
 that closes: also if the main node is killed.
 """
 
@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import logging
 import os
-import pickle
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError
@@ -28,11 +28,12 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.system import nvidia
-from meshinfer.system.async_processes import kill_child, read_lines, start_child
-from meshinfer.system.processes import DEVNULL, PIPE, module_command
+from meshinfer.system.async_processes import kill_child, read_lines, send_message, start_child
+from meshinfer.system.processes import DEVNULL, PIPE, SOCKET_ARGUMENT, MessageSocket, module_command
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
+from meshinfer.wire.large_values import pack, receive_value
 
 log = logging.getLogger(__name__)
 
@@ -155,7 +156,7 @@ def further_settings(main: Settings, name: str, port: int, share: GpuShare, numb
 
 async def keep_running(settings: Settings, further: FurtherNode, join_code: str | None, leaving: trio.Event) -> None:
     """Run the agent of a further GPU until `leaving` is set or this is cancelled, and start it again if it fails."""
-    order = pickle.dumps((settings, further, logging.getLogger("meshinfer").getEffectiveLevel()))
+    order = pack((asdict(settings), asdict(further), logging.getLogger("meshinfer").getEffectiveLevel()))
     environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
     pause, longest = RESTART_SECONDS
     while not leaving.is_set():
@@ -175,6 +176,11 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
         pause = min(2 * pause, longest)
 
 
+def receive_settings(main_node: MessageSocket) -> tuple[Settings, FurtherNode, int]:
+    """In a further node: its settings, its GPU and its log level, from `keep_running`."""
+    return msgspec.convert(receive_value(main_node), tuple[Settings, FurtherNode, int], strict=False)
+
+
 async def wait_for_nodes(count: int, main_node_id: NodeId, topology: Callable[[], Topology]) -> None:
     """Wait until the further nodes have joined, so that the first request is planned with all GPUs."""
     with trio.move_on_after(JOIN_SECONDS):
@@ -182,25 +188,19 @@ async def wait_for_nodes(count: int, main_node_id: NodeId, topology: Callable[[]
 
 
 async def _run(name: str, order: bytes, environment: dict[str, str], leaving: trio.Event) -> int | None:
-    process, _ = await start_child(
-        module_command("meshinfer.agent"),
-        stdin=PIPE,
-        stdout=DEVNULL,
-        stderr=PIPE,
-        env=environment,
-    )
-    stdin, stderr = process.stdin, process.stderr
-    assert stdin is not None
+    command = module_command("meshinfer.agent", SOCKET_ARGUMENT)
+    process, (stream,) = await start_child(command, sockets=1, stdout=DEVNULL, stderr=PIPE, env=environment)
+    stderr = process.stderr
     assert stderr is not None
 
     async def ask_to_leave() -> None:
         try:
             with suppress(trio.BrokenResourceError):
-                await stdin.send_all(order)
+                await send_message(stream, order)
             # Together with the main node, so that neither hands its layers to the other.
             await leaving.wait()
         finally:
-            await trio.aclose_forcefully(stdin)
+            await trio.aclose_forcefully(stream)
             waiting.deadline = trio.current_time() + END_SECONDS
 
     waiting = trio.CancelScope(shield=True)

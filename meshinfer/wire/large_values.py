@@ -1,0 +1,99 @@
+"""msgpack for values of any size, between an agent and its own children: prompts, vocabularies, settings.
+
+`codec` encodes a value in one call, which holds the GIL: 80 ms for a prompt of 30 MB. Here a value is encoded and decoded in
+steps, between which other threads run. It may also hold what clients send in JSON and msgpack lacks: lone surrogates and
+integers of more than 64 bits. Paths keep their type. Nothing is validated, so this is not for messages from other nodes.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgpack
+
+from meshinfer.base.long_text import STEP_CHARACTERS, pieces_of
+from meshinfer.system.processes import MessageSocket
+
+STEP_BYTES = 256 * 1024
+"""The size of the messages that carry a value. Decoding one that is full of token ids takes 3 ms."""
+
+_INTEGER, _PATH = 0, 1
+"""Our extension types."""
+_LONG_TEXT = struct.Struct(">BI")
+_STR_32 = 0xDB
+"""msgpack's header of a long string, which its packer cannot write alone."""
+
+
+def pack(value: object) -> bytes:
+    """Encode a value in one step."""
+    return _packer().pack(value)
+
+
+def pack_in_steps(value: object) -> bytearray:
+    """As `pack`, but other threads run meanwhile. It takes ten times as long for a list of numbers."""
+    data = bytearray()
+    _add(value, data, _packer())
+    return data
+
+
+def _add(item: Any, data: bytearray, packer: msgpack.Packer) -> None:
+    if isinstance(item, str):
+        if len(item) <= STEP_CHARACTERS:
+            data += packer.pack(item)
+            return
+        pieces = [piece.encode(errors="surrogatepass") for piece in pieces_of(item)]
+        for piece in (_LONG_TEXT.pack(_STR_32, sum(map(len, pieces))), *pieces):
+            data += piece
+    elif isinstance(item, (dict, Mapping)):
+        data += packer.pack_map_header(len(item))
+        for key, each in item.items():
+            _add(key, data, packer)
+            _add(each, data, packer)
+    elif isinstance(item, (list, tuple)):
+        data += packer.pack_array_header(len(item))
+        for each in item:
+            _add(each, data, packer)
+    else:
+        data += packer.pack(item)
+
+
+def send_packed(end: MessageSocket, data: bytes | bytearray) -> None:
+    """Send an encoded value. Raises OSError if the other process is gone."""
+    for at in range(0, len(data), STEP_BYTES):
+        end.send_bytes(bytes(data[at : at + STEP_BYTES]))
+
+
+def receive_value(end: MessageSocket, *, as_tuples: bool = False) -> Any:
+    """The next value. Its sequences are lists, or tuples. Raises the errors of `MessageSocket.recv_bytes`."""
+    unpacker = msgpack.Unpacker(
+        use_list=not as_tuples,
+        strict_map_key=False,
+        unicode_errors="surrogatepass",
+        ext_hook=_from_extension,
+        max_buffer_size=0,  # no limit
+    )
+    while True:
+        unpacker.feed(end.recv_bytes())
+        with suppress(msgpack.OutOfData):
+            return unpacker.unpack()
+
+
+def _packer() -> msgpack.Packer:
+    return msgpack.Packer(default=_extension, unicode_errors="surrogatepass")
+
+
+def _from_extension(code: int, data: bytes) -> int | Path:
+    return int(data, 16) if code == _INTEGER else Path(os.fsdecode(data))
+
+
+def _extension(value: object) -> msgpack.ExtType:
+    if isinstance(value, int):
+        return msgpack.ExtType(_INTEGER, b"%x" % value)
+    if isinstance(value, Path):
+        return msgpack.ExtType(_PATH, os.fsencode(value))
+    raise TypeError(f"a {type(value).__name__} cannot be sent to another process")
