@@ -12,7 +12,7 @@ import pytest
 import meshinfer
 
 PACKAGE = Path(meshinfer.__file__).parent
-EXEMPT = {"system", "testing", "retired", "_vendor"}
+EXEMPT = {"system", "testing", "_vendor"}
 ATTRIBUTE = re.compile(
     r"sys\.platform|os\.name|host\.is_(linux|macos)"
     r"|os\.(fork|exec[lv]\w*|(posix_)?spawn\w*|system|popen|kill|killpg|setsid|nice|[gs]etpriority|sched_\w+|p(read|write)v?|gete?uid|O_NOFOLLOW)"
