@@ -7,23 +7,26 @@ So the caller needs no event loop, and its own work cannot delay the node's hear
 from __future__ import annotations
 
 import atexit
-import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-import httpx
-
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
-from meshinfer.cli.agent_client import answer_of, error_of, explain, get, http_client
+from meshinfer.cli.agent_client import (
+    events_in,
+    get,
+    given,
+    open_stream,
+)
 from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.autostart import provide_model
 from meshinfer.cli.background import api_key_of, ensure_agent
 from meshinfer.cli.leave import end_agent
 from meshinfer.cli.model_choice import model_to_get
 from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.streaming import Answer, Dials
 from meshinfer.transport.home_lock import agent_runs, pid_of
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
@@ -98,7 +101,7 @@ class Node:
         """
         model = model_to_get(model, mesh_model_ids(self.url, self.api_key))
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
-        wish = _given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
+        wish = given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
         best = self._get("/instance/previews", wish)["previews"][0]
         if best["error"] is not None:
             raise NoRoom(best["error"])
@@ -131,23 +134,19 @@ class Node:
             on_text: called with each piece of text as it arrives. An exception from it cancels the request.
         """
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else [dict(one) for one in prompt]
-        body = _given(
-            model=provide_model(model, self.url, self.api_key, self._home),
-            messages=messages,
-            max_completion_tokens=max_tokens,
-            temperature=temperature,
-            seed=seed,
-            stream=True,
-            stream_options={"include_usage": True},
-        )
-        try:
-            with (
-                http_client(self.url, self.api_key) as client,
-                client.stream("POST", "/v1/chat/completions", json=body) as response,
-            ):
-                return _completion(_events(response, self.url), on_text)
-        except httpx.HTTPError as error:
-            raise explain(error, self.url) from error
+        model = provide_model(model, self.url, self.api_key, self._home)
+        body = Dials(self.url, self.api_key, model, max_tokens, temperature, seed).body(messages)
+        del body["truncation"]  # a program should learn that its conversation is too long
+        answer, reasoning = Answer(), ""
+        with open_stream(self.url, self.api_key, "POST", "/v1/chat/completions", body) as lines:
+            for event in events_in(lines):
+                text, thought = answer.add_chunk(event)
+                reasoning += thought
+                if text and on_text:
+                    on_text(text)
+        if not answer.finish_reason or not answer.prompt_tokens:
+            raise PeerLost("the response is incomplete", do="try again")
+        return Completion(answer.text, reasoning, answer.finish_reason, answer.prompt_tokens, answer.completion_tokens)
 
     def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
         return get(self.url, self.api_key, path, params)
@@ -186,36 +185,3 @@ class _LocalNode(Node):
         pid, self._started_pid = self._started_pid, None
         if self._home and pid and pid_of(self._home) == pid:  # `meshinfer up` may have taken over the home
             end_agent(self._home)
-
-
-def _given(**values: Any) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value is not None}
-
-
-def _events(response: httpx.Response, url: str) -> Iterator[Any]:
-    if response.is_error:
-        response.read()
-        answer_of(response, url)
-    for line in response.iter_lines():
-        if line.startswith("data: {"):
-            event = json.loads(line.removeprefix("data:"))
-            if "error" in event:
-                raise error_of(event, response.status_code)
-            yield event
-
-
-def _completion(events: Iterator[Any], on_text: Callable[[str], object] | None) -> Completion:
-    text = reasoning = finish_reason = ""
-    usage: dict[str, int] = {}
-    for event in events:
-        usage = event.get("usage") or usage
-        for choice in event["choices"]:
-            piece = choice["delta"].get("content") or ""
-            text += piece
-            reasoning += choice["delta"].get("reasoning_content") or ""
-            finish_reason = choice.get("finish_reason") or finish_reason
-            if piece and on_text:
-                on_text(piece)
-    if not finish_reason or not usage:
-        raise PeerLost("the response is incomplete", do="try again")
-    return Completion(text, reasoning, finish_reason, usage["prompt_tokens"], usage["completion_tokens"])

@@ -1,4 +1,7 @@
-"""HTTP client for a running agent. Turns its error responses into `MeshinferError`s."""
+"""HTTP client for a running agent. Turns its error responses into `MeshinferError`s.
+
+httpx is imported at the first request, so that every command can import this module and `--help` stays fast.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,19 @@ import ipaddress
 import json
 import socket
 import ssl
-from collections.abc import Generator
-from typing import Any
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
-
-import httpx
 
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
+
+if TYPE_CHECKING:
+    import httpx
+
+# ruff: noqa: PLC0415
 
 # An agent on this machine accepts a connection within milliseconds, one in the same network within tens of them.
 _CONNECT_SECONDS = 5.0
@@ -30,11 +38,15 @@ class NoAgent(MeshinferError):
 
 def http_client(url: str, api_key: str) -> httpx.Client:
     """A client for the agent at `url`. The caller closes it."""
+    import httpx
+
     return httpx.Client(**client_options(url, api_key))
 
 
 def client_options(url: str, api_key: str) -> dict[str, Any]:
     """Arguments of an httpx client, synchronous or not, for the agent at `url`."""
+    import httpx
+
     return {
         "base_url": url.rstrip("/"),
         "headers": {"Authorization": f"Bearer {api_key}"} if api_key else {},
@@ -74,33 +86,68 @@ def delete(url: str, api_key: str, path: str) -> Any:
 
 def stream_lines(url: str, api_key: str, path: str, body: Any) -> Generator[dict[str, Any]]:
     """Send `POST path` and yield each line of JSON of the response. Raises the same errors as `get`."""
-    has_begun = False
-    try:
-        with http_client(url, api_key) as client, client.stream("POST", path, json=body) as response:
-            if response.is_error:
-                response.read()
-                answer_of(response, url)
-            has_begun = True
-            for line in response.iter_lines():
-                value = json.loads(line)
-                if "error" in value:
-                    raise error_of(value, response.status_code)
-                yield value
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
-        if has_begun and isinstance(error, httpx.RemoteProtocolError | httpx.ReadError):
+    import httpx
+
+    with open_stream(url, api_key, "POST", path, body) as lines:
+        try:
+            yield from map(checked_event, lines)
+        except (httpx.RemoteProtocolError, httpx.ReadError) as error:
             raise PeerLost(
                 f"the agent at {url} ended in the middle", do="start it again with `meshinfer up`, and try again"
             ) from error
+
+
+@contextmanager
+def open_stream(url: str, api_key: str, method: str, path: str, body: Any = None) -> Generator[Iterator[str]]:
+    """Send a request, and give the lines of its response. Leaving the block cancels it. Raises the same errors as `get`."""
+    with explained_errors(url), http_client(url, api_key) as client, client.stream(method, path, json=body) as response:
+        if response.is_error:
+            response.read()
+            answer_of(response, url)
+        yield response.iter_lines()
+
+
+def events_in(lines: Iterator[str], on_repair: Callable[[], None] = lambda: None) -> Iterator[Any]:
+    """The JSON of each server-sent event. Calls `on_repair` when comments in the stream report a failover."""
+    repairing = False
+    for line in lines:
+        if line.startswith(": repairing") and not repairing:
+            repairing = True  # report each failover once
+            on_repair()
+        elif line.startswith("data:"):
+            repairing = False
+            if (data := line.removeprefix("data:").strip()) == "[DONE]":
+                return
+            yield checked_event(data)
+
+
+def checked_event(text: str) -> Any:
+    """The JSON in one event of a stream. Raises the error that it reports, if any."""
+    event = json.loads(text)
+    if "error" in event:
+        raise error_of(event, HTTPStatus.OK)
+    return event
+
+
+@contextmanager
+def explained_errors(url: str) -> Generator[None]:
+    """Turn the errors of httpx into those of `explain`."""
+    import httpx
+
+    try:
+        yield
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
         raise explain(error, url) from error
+
+
+def given(**values: Any) -> dict[str, Any]:
+    """The fields of a request, without those that are None: the agent has their defaults, or does not know them yet."""
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def _request(url: str, api_key: str, method: str, path: str, **content: Any) -> Any:
-    try:
-        with http_client(url, api_key) as client:
-            response = client.request(method, path, **content)
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise explain(error, url) from error
-    return answer_of(response, url)
+    with explained_errors(url), http_client(url, api_key) as client:
+        return answer_of(client.request(method, path, **content), url)
 
 
 def answer_of(response: httpx.Response, url: str) -> Any:
@@ -139,6 +186,8 @@ def error_of(body: Any, status: int) -> MeshinferError:
 
 def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferError:
     """The error to show for a failed connection to the agent."""
+    import httpx
+
     if rejected := rejected_certificate(error):
         return PeerLost(f"{url} cannot be reached: {rejected}", do=TRUST_REMEDY)
     if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
@@ -198,3 +247,9 @@ def own_node_ids(api: str, api_key: str) -> set[str]:
     """The agent's node, and those that it has started for further GPUs. They share their model files."""
     here, nodes = get(api, api_key, "/node_id"), get(api, api_key, "/topology")["nodes"]
     return {here, *(node_id for node_id, node in nodes.items() if node.get("main_node_id") == here)}
+
+
+def instances_of(url: str, api_key: str, model: str) -> list[Any]:
+    """The instances of a model that are not broken."""
+    found = get(url, api_key, "/instance")["instances"]
+    return [each for each in found if each["model_id"] == model and each["state"] != "broken"]

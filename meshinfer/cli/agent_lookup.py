@@ -10,6 +10,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from meshinfer.base.errors import MeshinferError
+from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -21,7 +23,6 @@ def agent_url(api: str | None, home: Path | None) -> str:
     Raises:
         NoAgent: a home is named, and its agent does not run or is starting.
     """
-    from meshinfer.cli.agent_client import NoAgent
     from meshinfer.transport.home_lock import agent_runs, api_of
 
     if api:
@@ -71,9 +72,6 @@ def usable_context(url: str, api_key: str, model: str) -> int | None:
 
 
 def _models(url: str, api_key: str) -> list[Any]:
-    from meshinfer.base.errors import MeshinferError
-    from meshinfer.cli.agent_client import NoAgent, get
-
     try:
         return get(url, api_key, "/models")["models"]
     except NoAgent:

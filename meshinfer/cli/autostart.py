@@ -119,8 +119,5 @@ def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
 
 def preload(dials: Dials) -> None:
     """Load the model before the first question is typed."""
-    steps = Steps()
-    try:
+    with Steps() as steps:
         Loader(dials.url, dials.api_key, dials.model).ready({"model_id": dials.model}, lambda _: True, steps.tell)
-    finally:
-        steps.stop()

@@ -175,8 +175,8 @@ def _starting(home: Path) -> Generator[None]:
 
 def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     """The URL of the agent that is starting; None if there is none, or it ends first."""
-    deadline, steps = time.monotonic() + START_SECONDS, Steps()
-    try:
+    deadline = time.monotonic() + START_SECONDS
+    with Steps() as steps:
         while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
@@ -185,8 +185,6 @@ def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
             begun = [line for line in _log(home).splitlines() if line.startswith("starting: ")] if process else []
             steps.tell(begun[-1] if begun else "starting the agent …")
             time.sleep(_POLL_SECONDS)
-    finally:
-        steps.stop()
     return url
 
 

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import is_this_machine
 from meshinfer.cli.options import App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings import (
     SECRETS,
@@ -218,7 +219,6 @@ def _secret(name: str) -> str:
 
 def _print_notes(home: Path, field: str | None) -> None:
     """Report anything that prevents a change from taking effect."""
-    from meshinfer.cli.agent_client import is_this_machine
     from meshinfer.cli.background import runs_in_background
     from meshinfer.transport.home_lock import agent_runs
 

@@ -11,6 +11,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, post
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids, usable_context
 from meshinfer.cli.load import cache_tokens, is_answering
 from meshinfer.cli.models import remove_model, store_of
@@ -53,7 +54,6 @@ def list_usable(
 
 
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
-    from meshinfer.cli.agent_client import get
     from meshinfer.models.sources.other_stores import found_models
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
@@ -85,8 +85,6 @@ def ps(
 
     SIZE is the reserved memory, which `meshinfer stop` frees: weights, the whole KV cache, and the runners.
     """
-    from meshinfer.cli.agent_client import get
-
     url, instances = _instances(api, home, api_key) or ("", [])
     if as_json:
         print_json(instances)
@@ -129,8 +127,6 @@ def _state(instance: Any) -> str:
 
 def _instances(api: str | None, home: Path | None, api_key: str) -> tuple[str, list[Any]] | None:
     """The agent's URL and the mesh's instances. None if no agent runs, unless `--api` names one."""
-    from meshinfer.cli.agent_client import NoAgent, get
-
     try:
         url = agent_url(api, home)
         return url, get(url, api_key, "/instance")["instances"]
@@ -151,7 +147,6 @@ def show(
     modelfile: Annotated[bool, typer.Option("--modelfile", help="Print only the Modelfile.")] = False,
 ) -> None:
     """Show a model's architecture, size, context and capabilities. Starts the agent in the background if none runs."""
-    from meshinfer.cli.agent_client import post
     from meshinfer.cli.autostart import provide_agent
 
     asked = {"template": template, "parameters": parameters, "modelfile": modelfile, "json": as_json}
@@ -170,8 +165,6 @@ def show(
 
 def print_field(url: str, api_key: str, model: str, field: str) -> None:
     """Print one text of `/api/show`. A pipe gets it unchanged."""
-    from meshinfer.cli.agent_client import post
-
     text: str = post(url, api_key, "/api/show", {"model": model}).get(field, "")
     if not text:
         err.print(f"{model} has no {field}.")
@@ -181,8 +174,6 @@ def print_field(url: str, api_key: str, model: str, field: str) -> None:
 
 def print_model(url: str, api_key: str, model: str) -> None:
     """Print the facts about a model of the mesh."""
-    from meshinfer.cli.agent_client import post
-
     shown = post(url, api_key, "/api/show", {"model": model})
     details, info = shown["details"], shown["model_info"]
     family = details["family"]
@@ -209,7 +200,6 @@ _Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name
 
 def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
     """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
-    from meshinfer.cli.agent_client import delete, get, own_node_ids
     from meshinfer.transport.home_lock import api_of
 
     url = api_of(home_or_default(home))

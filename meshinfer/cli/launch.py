@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
@@ -154,8 +155,6 @@ def launch(
 
 def models_to_use(url: str, api_key: str) -> list[str]:
     """The loaded models, or all of the mesh if none is loaded."""
-    from meshinfer.cli.agent_client import get
-
     instances = get(url, api_key, "/instance")["instances"]
     loaded = sorted({each["model_id"] for each in instances if each["state"] != "broken"})
     return loaded or sorted(each["id"] for each in get(url, api_key, "/v1/models")["data"])
@@ -177,10 +176,7 @@ def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
     def suits(placement: Any) -> bool:
         return context is None or has_cache_for(placement, context, None)
 
-    steps = Steps()
-    try:
+    with Steps() as steps:
         instance = Loader(url, api_key, model).ready({"model_id": model, "context": context}, suits, steps.tell)
-    finally:
-        steps.stop()
     usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
     return Served(url, api_key or "unused", model, min(context or usable, usable))

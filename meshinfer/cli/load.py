@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
 
-from meshinfer.base.errors import BadInput, PeerLost, Refused
+from meshinfer.base.errors import BadInput, DeadlineExceeded, PeerLost, Refused
+from meshinfer.cli.agent_client import get, given, instances_of, post
 from meshinfer.cli.agent_lookup import agent_url, mesh_model
 from meshinfer.cli.options import (
     ActivationsOption,
@@ -69,19 +71,14 @@ def load(
     model = mesh_model(url, api_key, model)
     draft = draft and mesh_model(url, api_key, draft)
     loader = Loader(url, api_key, model, remembers=True)
-    steps = Steps()
-    try:
+    with Steps() as steps:
         if placement is None:
             wish = {"model_id": model, "context": context, "concurrency": concurrency, "strategy": strategy}
-            if draft is not None:  # agents of earlier releases do not know the field
-                wish["draft"] = draft
-            if channel is not None:
-                wish["channel"] = channel
+            wish |= given(draft=draft, channel=channel)  # agents of earlier releases do not know these fields
             over = "libp2p" if channel == "direct" else channel
             if activations == "auto":
                 activations = loader.best_encoding(wish)
-            if activations is not None:
-                wish["activations"] = activations
+            wish |= given(activations=activations)
 
             def suits(running: Any) -> bool:
                 if strategy is not None and _has_ranks_on_one_node(running):
@@ -95,9 +92,9 @@ def load(
             instance = loader.ready(wish, suits, steps.tell)
         else:
             wanted = loader.placement(placement)
-            instance = loader.ready({"placement": wanted}, lambda running: _is_same(running, wanted), steps.tell)
-    finally:
-        steps.stop()
+            instance = loader.ready(
+                {"placement": wanted}, lambda running: is_same_placement(running, wanted), steps.tell
+            )
     if as_json:
         print_json(instance)
     else:
@@ -138,12 +135,10 @@ class Loader:
 
     def best_encoding(self, wish: dict[str, Any]) -> str:
         """The encoding of activations that the planner would choose now."""
-        from meshinfer.cli.agent_client import get
-
-        params = {name: value for name, value in wish.items() if value is not None}
-        if self._running():
-            params["replace"] = "true"
-        previews = get(*self._agent, "/instance/previews", {**params, "activations": "auto"})["previews"]
+        params = given(
+            **{**wish, "replace": bool(instances_of(*self._agent, self._model)) or None, "activations": "auto"}
+        )
+        previews = get(*self._agent, "/instance/previews", params)["previews"]
         return (previews[0]["placement"] or {}).get("activations", "exact")
 
     def ready(self, wish: Any, suits: Callable[[Any], bool], tell: Callable[[str], None]) -> Instance:
@@ -153,16 +148,14 @@ class Loader:
             Refused: another one is serving requests.
             MeshinferError: the mesh cannot place the model, and what runs stays; or it cannot load it.
         """
-        from meshinfer.cli.agent_client import post
-
-        running = self._running()
+        running = instances_of(*self._agent, self._model)
         if self._remembers:
             wish = {**wish, "remember": True}
         for instance in running:
             if suits(instance["placement"]):
                 if self._remembers:
                     post(*self._agent, "/instance", _met_by(wish, instance["placement"]))
-                return self._wait_ready(instance["instance_id"], tell)
+                return wait_ready(*self._agent, instance["instance_id"], tell)
         deadline = time.monotonic() + _TOLD_SECONDS
         while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
@@ -171,39 +164,35 @@ class Loader:
                     do=f"try again later; `meshinfer unload {self._model}` ends those responses",
                 )
             time.sleep(_LOOK_SECONDS)
-            running = self._running()
+            running = instances_of(*self._agent, self._model)
         tell(f"placing {self._model} …")
         placed = post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)
-        return self._wait_ready(placed["instance_id"], tell)
+        return wait_ready(*self._agent, placed["instance_id"], tell)
 
     def nodes_of(self, instance: Instance) -> str:
         """The names of its nodes, for people."""
-        from meshinfer.cli.agent_client import get
         from meshinfer.cli.status import name_of
 
         nodes = get(*self._agent, "/topology")["nodes"]
         *others, last = dict.fromkeys(name_of(seat["node_id"], nodes) for seat in instance["seats"])
         return f"{', '.join(others)} and {last}" if others else last
 
-    def _running(self) -> list[Instance]:
-        """The model's instances that are not broken."""
-        from meshinfer.cli.agent_client import get
 
-        found = get(*self._agent, "/instance")["instances"]
-        return [each for each in found if each["model_id"] == self._model and each["state"] != "broken"]
-
-    def _wait_ready(self, instance_id: str, tell: Callable[[str], None]) -> Instance:
-        from meshinfer.cli.agent_client import get
-
-        while True:
-            instance = get(*self._agent, f"/instance/{instance_id}")
-            if instance["state"] == "ready":
-                return instance
-            if instance["state"] == "broken":
-                why = printable(instance["error"]) or "a node was lost"
-                raise PeerLost(f"{self._model} could not be loaded: {why}", do="see `meshinfer status`; try again")
-            tell(loading_text(instance, *self._agent))
-            time.sleep(_LOOK_SECONDS)
+def wait_ready(
+    url: str, api_key: str, instance_id: str, tell: Callable[[str], None], seconds: float = math.inf
+) -> Instance:
+    """The instance, once it is loaded. Raises MeshinferError if that fails, or takes more than `seconds`."""
+    deadline = time.monotonic() + seconds
+    while (instance := get(url, api_key, f"/instance/{instance_id}"))["state"] != "ready":
+        model = instance["model_id"]
+        if instance["state"] == "broken":
+            why = printable(instance["error"]) or "a node was lost"
+            raise PeerLost(f"{model} could not be loaded: {why}", do="see `meshinfer status`; try again")
+        if time.monotonic() > deadline:
+            raise DeadlineExceeded(f"{model} was not loaded after {seconds:.0f} s", do="see `meshinfer status`")
+        tell(loading_text(instance, url, api_key))
+        time.sleep(_LOOK_SECONDS)
+    return instance
 
 
 def is_answering(instance: Instance) -> bool:
@@ -237,7 +226,8 @@ def _has_ranks_on_one_node(placement: Any) -> bool:
     return len({(seat["node_id"], seat["start"]) for seat in placement["seats"]}) < len(placement["seats"])
 
 
-def _is_same(placement: Any, wanted: Any) -> bool:
+def is_same_placement(placement: Any, wanted: Any) -> bool:
+    """Whether a running placement has all that `wanted` names, except its id."""
     usual = {"activations": "exact"}  # not in placements of the first release
     running = {**usual, **placement}
     return all(running.get(key) == value for key, value in {**usual, **wanted}.items() if key != "placement_id")

@@ -14,6 +14,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.agent_client import NoAgent, get, own_node_ids, stream_lines
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -239,7 +240,6 @@ def _spread(
 ) -> None:
     """Let this home's agent bring a model to each node. What only this command can read is first stored here."""
     from meshinfer.api.model_names import mesh_name
-    from meshinfer.cli.agent_client import NoAgent, get, stream_lines
     from meshinfer.cli.progress import bars
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.progress import Progress
@@ -277,7 +277,6 @@ def _from_mesh(
     An earlier copy is replaced if the mesh has a newer version. If it has none, the result is None too.
     """
     from meshinfer.api.model_names import mesh_name
-    from meshinfer.cli.agent_client import get, stream_lines
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path
@@ -318,8 +317,6 @@ def _wait_for_agent(api: str | None, api_key: str, model_id: ModelId, digest: st
 
     The agent polls every two seconds. Until then the mesh would refuse requests for a new model.
     """
-    from meshinfer.cli.agent_client import get
-
     if api is None:
         return
     deadline = time.monotonic() + AGENT_LOOKS_SECONDS
@@ -394,8 +391,6 @@ def _mesh_models(
     api: str | None, home: Path | None, api_key: str
 ) -> tuple[dict[str, list[str]], dict[str, int], list[dict[str, Any]] | None]:
     """The nodes that have each model of the mesh, its size, and the files on their way to a node. None if no agent runs."""
-    from meshinfer.cli.agent_client import NoAgent, get
-
     try:
         found = get(agent_url(api, home), api_key, "/models")
     except NoAgent:
@@ -407,8 +402,6 @@ def _mesh_models(
 
 def _has_layers(api: str, api_key: str, model: str) -> bool:
     """Whether the agent's machine has a seat of the model."""
-    from meshinfer.cli.agent_client import get, own_node_ids
-
     here = own_node_ids(api, api_key)
     instances = get(api, api_key, "/instance")["instances"]
     return any(

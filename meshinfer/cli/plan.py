@@ -12,6 +12,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
+from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import (
@@ -98,44 +99,30 @@ def plan(
 
     A model of the hub that no node has yet is planned from its config and the headers of its files.
     """
-    from meshinfer.cli.agent_client import get
     from meshinfer.cli.model_choice import model_to_get
 
     url = agent_url(api, home)
     model = model_to_get(model, mesh_model_ids(url, api_key))
     topology = get(url, api_key, "/topology")["nodes"]
     running = get(url, api_key, "/instance")["instances"]
-    params: dict[str, Any] = {"model_id": model}
-    if any(each["model_id"] == model for each in running):
-        params["replace"] = "true"  # as `meshinfer load` would
-    if context is not None:
-        params["context"] = context
-    if concurrency is not None:
-        params["concurrency"] = concurrency
-    if objective is not None:
-        params["objective"] = objective
-    if strategy is not None:
-        params["strategy"] = strategy
-    if channel is not None:
-        params["channel"] = channel
-    if draft is not None:
-        params["draft"] = mesh_model(url, api_key, draft)
-    if activations is not None:
-        params["activations"] = activations
-    if prompt is not None:
-        params["prompt_tokens"] = prompt
-    if output is not None:
-        params["output_tokens"] = output
-    if layers:
-        params["layers"] = [_with_node(text, topology) for text in layers]
-    if memory:
-        params["memory_limits"] = [_with_memory(_with_node(text, topology), topology) for text in memory]
-    if nodes:
-        params["nodes"] = [find_node(text, topology) for text in nodes]
-    if exclude:
-        params["exclude"] = [find_node(text, topology) for text in exclude]
-    if download_rate is not None:
-        params["download_rate"] = download_rate
+    params = given(
+        model_id=model,
+        replace=any(each["model_id"] == model for each in running) or None,  # as `meshinfer load` would
+        context=context,
+        concurrency=concurrency,
+        objective=objective,
+        strategy=strategy,
+        channel=channel,
+        draft=draft and mesh_model(url, api_key, draft),
+        activations=activations,
+        prompt_tokens=prompt,
+        output_tokens=output,
+        layers=layers and [_with_node(text, topology) for text in layers],
+        memory_limits=memory and [_with_memory(_with_node(text, topology), topology) for text in memory],
+        nodes=nodes and [find_node(text, topology) for text in nodes],
+        exclude=exclude and [find_node(text, topology) for text in exclude],
+        download_rate=download_rate,
+    )
     with err.status(f"planning {printable(model)} …"):  # a model of the hub takes seconds
         answer = get(url, api_key, "/instance/previews", params)
     if as_json:

@@ -49,8 +49,7 @@ def install(
     if agent_runs(place) and not manager.runs():
         raise Refused(f"an agent runs in {place} already", do="end it with `meshinfer leave`, then install the service")
     command = module_command("meshinfer.cli", "up", "--home", str(place), *given)
-    steps = Steps()
-    try:
+    with Steps() as steps:
         steps.tell("starting the agent …")
         manager.install(command, carried(os.environ))
         deadline = time.monotonic() + START_SECONDS
@@ -62,8 +61,6 @@ def install(
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
                 )
-    finally:
-        steps.stop()
     # macOS exempts programs in Terminal from Local Network privacy, but not launchd agents.
     if refusal := lan_refusal(url, options["api_key"] or api_key_of(place)):
         err.print(Text(f"The agent starts at each login, but {refusal}.", style="yellow"), soft_wrap=True)

@@ -11,6 +11,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
+from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
@@ -34,8 +35,6 @@ def status(
     verbose: VerboseOption = False,
 ) -> None:
     """Show the nodes, their links, and which node has which layers of the loaded models."""
-    from meshinfer.cli.agent_client import get
-
     url = agent_url(api, home)
     topology = get(url, api_key, "/topology")
     instances = get(url, api_key, "/instance")["instances"]

@@ -8,25 +8,20 @@ first to the last token, so they do not include loading the model and processing
 
 from __future__ import annotations
 
-import json
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
+from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
 from meshinfer.cli.load import has_cache_for, is_answering
 from meshinfer.cli.terminal import Steps, err, out, printable
 from meshinfer.cli.transfers import loading_text
-
-if TYPE_CHECKING:
-    import httpx
-
-# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
 _PROGRESS_SECONDS = 0.5
@@ -66,6 +61,19 @@ class Answer:
         self.first_at = self.first_at or self.last_at
         self.text += text
         self.finish_reason = finish_reason or self.finish_reason
+
+    def add_chunk(self, chunk: Any) -> tuple[str, str]:
+        """Add one event of a stream, and return its text and its reasoning."""
+        if usage := chunk.get("usage"):
+            self.prompt_tokens, self.completion_tokens = usage["prompt_tokens"], usage["completion_tokens"]
+        text = reasoning = finish_reason = ""
+        for choice in chunk.get("choices", []):
+            text += choice.get("text") or choice.get("delta", {}).get("content") or ""
+            reasoning += choice.get("delta", {}).get("reasoning_content") or ""
+            finish_reason = choice.get("finish_reason") or ""
+        if text or reasoning or finish_reason:
+            self.add(text, finish_reason)
+        return text, reasoning
 
     @property
     def ttft_seconds(self) -> float:
@@ -129,20 +137,12 @@ class Dials:
 
     def _body(self, fields: dict[str, Any]) -> dict[str, Any]:
         optional = {**self.options, **fields, "temperature": self.temperature, "seed": self.seed}
-        return {
-            "model": self.model,
-            "stream": True,
-            "stream_options": {"include_usage": True},
-            **{name: value for name, value in optional.items() if value is not None},
-        }
+        return {"model": self.model, "stream": True, "stream_options": {"include_usage": True}, **given(**optional)}
 
 
 def reserve(dials: Dials, context: int | None, concurrency: int | None) -> None:
     """Place the model with this much KV cache, or enlarge its cache. Does not wait for loading."""
-    from meshinfer.cli.agent_client import get, post
-
-    instances = get(dials.url, dials.api_key, "/instance")["instances"]
-    running = [each for each in instances if each["model_id"] == dials.model and each["state"] != "broken"]
+    running = instances_of(dials.url, dials.api_key, dials.model)
     if any(has_cache_for(each["placement"], context, concurrency) for each in running):
         return
     if any(map(is_answering, running)):
@@ -153,8 +153,6 @@ def reserve(dials: Dials, context: int | None, concurrency: int | None) -> None:
 
 def keep_loaded(dials: Dials) -> None:
     """Tell the mesh when to unload the idle model, if the user has chosen that. Only Ollama's API has a field for it."""
-    from meshinfer.cli.agent_client import post
-
     if (seconds := dials.keep_alive_seconds) is not None:
         wish = {"model": dials.model, "keep_alive": -1 if seconds == math.inf else seconds, "stream": False}
         post(dials.url, dials.api_key, "/api/generate", wish)
@@ -250,30 +248,19 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
 
 
 def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) -> Answer:
-    import httpx
-
-    from meshinfer.cli.agent_client import explain, http_client
-
     answer = Answer(has_max_tokens=bool(body.get("max_tokens") or body.get("max_completion_tokens")))
-    try:
-        with (
-            http_client(dials.url, dials.api_key) as client,
-            _show_waiting(dials) as stop_showing,
-            client.stream("POST", path, json=body) as response,
-        ):
-            for chunk in _chunks(response, dials.url, lambda: page.tell(REPAIR)):
-                if dropped := chunk.get("dropped_messages"):
-                    answer.dropped_messages = dropped
-                    page.tell(_dropped_text(dropped))
-                text, reasoning = _add_chunk(chunk, answer)
-                if text or reasoning:
-                    stop_showing()
-                if reasoning:
-                    page.think(reasoning)
-                if text:
-                    page.write(text)
-    except httpx.HTTPError as error:
-        raise explain(error, dials.url) from error
+    with _show_waiting(dials) as stop_showing, open_stream(dials.url, dials.api_key, "POST", path, body) as lines:
+        for chunk in events_in(lines, lambda: page.tell(REPAIR)):
+            if dropped := chunk.get("dropped_messages"):
+                answer.dropped_messages = dropped
+                page.tell(_dropped_text(dropped))
+            text, reasoning = answer.add_chunk(chunk)
+            if text or reasoning:
+                stop_showing()
+            if reasoning:
+                page.think(reasoning)
+            if text:
+                page.write(text)
     if not answer.finish_reason:
         raise PeerLost("the response is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
     return answer
@@ -282,44 +269,6 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
 def _dropped_text(count: int) -> str:
     oldest = "the oldest message was" if count == 1 else f"the oldest {count} messages were"
     return f"The conversation is longer than the context: {oldest} dropped."
-
-
-def _chunks(response: httpx.Response, url: str, on_repair: Callable[[], None]) -> Iterator[Any]:
-    """The JSON of each event of a stream. Calls `on_repair` when comments in the stream report a failover."""
-    from meshinfer.cli.agent_client import answer_of, error_of
-
-    if response.is_error:
-        response.read()
-        answer_of(response, url)
-    repairing = False
-    for line in response.iter_lines():
-        if line.startswith(": repairing") and not repairing:
-            repairing = True  # report each failover once
-            on_repair()
-        if not line.startswith("data:"):
-            continue
-        repairing = False
-        data = line.removeprefix("data:").strip()
-        if data == "[DONE]":
-            return
-        chunk = json.loads(data)
-        if "error" in chunk:
-            raise error_of(chunk, response.status_code)
-        yield chunk
-
-
-def _add_chunk(chunk: Any, answer: Answer) -> tuple[str, str]:
-    """Add one chunk to the response, and return its text and its reasoning."""
-    if usage := chunk.get("usage"):
-        answer.prompt_tokens, answer.completion_tokens = usage["prompt_tokens"], usage["completion_tokens"]
-    text = reasoning = finish_reason = ""
-    for choice in chunk.get("choices", []):
-        text += choice.get("text") or choice.get("delta", {}).get("content") or ""
-        reasoning += choice.get("delta", {}).get("reasoning_content") or ""
-        finish_reason = choice.get("finish_reason") or ""
-    if text or reasoning or finish_reason:
-        answer.add(text, finish_reason)
-    return text, reasoning
 
 
 @contextmanager
@@ -354,8 +303,6 @@ def _show_waiting(dials: Dials) -> Generator[Callable[[], None]]:
 
 
 def _current_state(dials: Dials) -> str:
-    from meshinfer.cli.agent_client import get
-
     try:
         instances = get(dials.url, dials.api_key, "/instance")["instances"]
     except MeshinferError:

@@ -18,7 +18,7 @@ import shlex
 import sys
 from collections.abc import Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import rich.table
 import typer
@@ -135,6 +135,12 @@ class Steps:
     def __init__(self) -> None:
         self._line = err.status("")
         self._last = ""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.stop()
 
     def tell(self, step: str) -> None:
         if err.can_redraw:

@@ -6,9 +6,8 @@ from typing import Any
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.cli.agent_client import get
 from meshinfer.cli.terminal import err, printable
-
-# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 
 def transfer_text(transfer: dict[str, Any]) -> str:
@@ -32,8 +31,6 @@ def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
 
 def _last_to_arrive(model_id: str, url: str, api_key: str) -> list[str]:
     """The node that will have to wait longest for its files of this model; empty if none is known."""
-    from meshinfer.cli.agent_client import get
-
     try:
         transfers = get(url, api_key, "/models").get("transfers", [])
     except MeshinferError:

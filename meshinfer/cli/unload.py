@@ -10,6 +10,7 @@ import typer
 
 from meshinfer.base.errors import MeshinferError, UnknownInstance
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.agent_client import delete, get
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -41,7 +42,6 @@ def unload(
     verbose: VerboseOption = False,
 ) -> None:
     """Free a model's memory on all nodes. Its running responses end, its files stay."""
-    from meshinfer.cli.agent_client import delete, get
     from meshinfer.cli.model_choice import model_among, whole_name
 
     url = agent_url(api, home)
@@ -84,8 +84,6 @@ def unload(
 
 def _forget_load(url: str, api_key: str, model: str) -> bool:
     """Whether the agent remembered a load of this model, which was evicted or did not fit."""
-    from meshinfer.cli.agent_client import delete
-
     with suppress(MeshinferError):  # agents of earlier releases remember none
         stored = mesh_model(url, api_key, model)
         return delete(url, api_key, f"/loads/{quote(stored)}")["forgotten"]

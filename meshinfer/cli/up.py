@@ -382,11 +382,8 @@ def up(
     _log_to_stderr(verbose, settings.home, for_people=not as_json and not verbose)
     if not settings.loopback and not settings.listen_host.startswith("127."):
         warn_of_wsl_nat()
-    steps = Steps()
-    try:
+    with Steps() as steps:
         _run(settings, steps, as_json=as_json, with_stdin=with_stdin)
-    finally:
-        steps.stop()
 
 
 def _take_home(settings: Settings, pinned: Sequence[str]) -> None:

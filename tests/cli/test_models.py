@@ -10,7 +10,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from meshinfer.base.ids import ModelId
-from meshinfer.cli import agent_client, models
+from meshinfer.cli import models
 from meshinfer.cli.app import app
 from meshinfer.models import pull as pulling
 from meshinfer.models.formats.own_code import DECISION
@@ -292,7 +292,7 @@ def test_model_of_another_node_needs_no_internet(tmp_path: Path, agent: Scripted
         agent.says("/models", {"models": [{"model_id": "their/model", "node_ids": ["a"], "digest": ""}]})
         yield {"done_bytes": 1, "total_bytes": 1}
 
-    monkeypatch.setattr(agent_client, "stream_lines", copy)
+    monkeypatch.setattr(models, "stream_lines", copy)
     monkeypatch.setattr(models, "AGENT_LOOKS_SECONDS", 0.0)
     agent.says("/models", HELD)
     agent.says("/node_id", "a")

@@ -12,11 +12,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, Refused
-from meshinfer.cli.agent_client import delete, get, post
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.cli.agent_client import delete, get, instances_of, post
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.sides import Placement
+from meshinfer.cli.load import is_same_placement, wait_ready
 from meshinfer.cli.terminal import err
 
 LOAD_SECONDS = 1800.0
@@ -70,9 +71,9 @@ class Workbench:
             Refused: another instance has to be replaced, and is serving requests.
             MeshinferError: it cannot be placed, and what runs stays; or it cannot be loaded.
         """
-        running = [each for each in self._instances() if each["state"] != "broken"]
+        running = instances_of(self.agent.url, self.agent.api_key, self.model)
         if len(running) == 1 and _suits(running[0]["placement"], need, placement):
-            return self._wait_ready(running[0]["instance_id"])
+            return wait_ready(self.agent.url, self.agent.api_key, running[0]["instance_id"], self.tell, LOAD_SECONDS)
         if not self._placed:
             self._wait_unused()
             self._placed, self._before = True, [each["placement"] for each in running]
@@ -84,7 +85,7 @@ class Workbench:
         if running:
             wish["replace"] = True
         placed = post(self.agent.url, self.agent.api_key, "/instance", wish)
-        return self._wait_ready(placed["instance_id"])
+        return wait_ready(self.agent.url, self.agent.api_key, placed["instance_id"], self.tell, LOAD_SECONDS)
 
     def restore(self) -> None:
         """Restore the previous placements. If that fails, print why instead of raising."""
@@ -115,24 +116,9 @@ class Workbench:
                 )
             time.sleep(_LOOK_SECONDS)
 
-    def _wait_ready(self, instance_id: str) -> Any:
-        deadline = time.monotonic() + LOAD_SECONDS
-        while time.monotonic() < deadline:
-            instance = get(self.agent.url, self.agent.api_key, f"/instance/{instance_id}")
-            if instance["state"] == "ready":
-                return instance
-            if instance["state"] == "broken":
-                why = instance["error"] or "a node was lost"
-                raise PeerLost(f"{self.model} could not be loaded: {why}", do="see `meshinfer status`")
-            self.tell(f"loading {self.model} · {instance['progress']:.0%}")
-            time.sleep(_LOOK_SECONDS)
-        raise DeadlineExceeded(f"{self.model} was not loaded after {LOAD_SECONDS:.0f} s", do="see `meshinfer status`")
-
 
 def _suits(running: Placement, need: Need, wanted: Placement | None) -> bool:
-    if wanted is None:
-        return need.is_met_by(running)
-    return all(running[key] == value for key, value in wanted.items() if key != "placement_id")
+    return need.is_met_by(running) if wanted is None else is_same_placement(running, wanted)
 
 
 @contextmanager

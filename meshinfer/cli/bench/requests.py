@@ -5,34 +5,32 @@ Trio runs all streams in one thread. Ctrl-C closes their connections, which canc
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import httpx
 import trio
 
 from meshinfer import __version__
 from meshinfer.base.errors import PeerLost, ProtocolError, only_error_in
-from meshinfer.cli.agent_client import answer_of, client_options, error_of, explain, http_client
+from meshinfer.cli.agent_client import (
+    answer_of,
+    checked_event,
+    client_options,
+    explained_errors,
+    http_client,
+)
 from meshinfer.cli.bench.figures import MeasuredAnswer
 from meshinfer.cli.bench.points import Point
-
-if TYPE_CHECKING:
-    import httpx
 
 PATH = "/bench/completions"
 
 
 def check_version(url: str, api_key: str) -> None:
     """Raises ProtocolError if the agent's version has no endpoint for measurements."""
-    import httpx  # noqa: PLC0415
-
-    try:
-        with http_client(url, api_key) as client:
-            response = client.post(PATH, json={})  # an existing endpoint rejects this empty request
-    except httpx.HTTPError as error:
-        raise explain(error, url) from error
+    with explained_errors(url), http_client(url, api_key) as client:
+        response = client.post(PATH, json={})  # an existing endpoint rejects this empty request
     if response.status_code in {404, 405}:
         raise ProtocolError(
             f"the agent at {url} has no {PATH}: it is of another version",
@@ -58,8 +56,6 @@ def ask_at_once(url: str, api_key: str, model: str, point: Point, seeds: Sequenc
 
 
 async def _ask_all(url: str, api_key: str, model: str, point: Point, seeds: Sequence[int]) -> list[MeasuredAnswer]:
-    import httpx  # noqa: PLC0415 - loaded when it is needed, as everywhere in the command line
-
     answers: list[MeasuredAnswer] = []
 
     async def ask(client: httpx.AsyncClient, seed: int) -> None:
@@ -76,8 +72,6 @@ async def _ask_all(url: str, api_key: str, model: str, point: Point, seeds: Sequ
 
 
 async def _ask(client: httpx.AsyncClient, url: str, model: str, point: Point, seed: int) -> MeasuredAnswer:
-    import httpx  # noqa: PLC0415
-
     body = {
         "model": model,
         "prompt_tokens": point.prompt_tokens,
@@ -85,7 +79,7 @@ async def _ask(client: httpx.AsyncClient, url: str, model: str, point: Point, se
         "seed": seed,
         "stream": True,
     }
-    try:
+    with explained_errors(url):
         async with client.stream("POST", PATH, json=body) as response:
             if response.is_error:
                 await response.aread()
@@ -95,11 +89,7 @@ async def _ask(client: httpx.AsyncClient, url: str, model: str, point: Point, se
             async for line in response.aiter_lines():
                 if line.startswith("data: {"):
                     last = line
-    except httpx.HTTPError as error:
-        raise explain(error, url) from error
-    event = json.loads(last.removeprefix("data: ") or "{}")
-    if "error" in event:
-        raise error_of(event, response.status_code)
+    event = checked_event(last.removeprefix("data: ") or "{}")
     if "token_seconds" not in event:
         raise PeerLost("a response was cut off", do="`meshinfer status` shows the remaining nodes; then measure again")
     return _answer(event, point)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
@@ -14,6 +13,7 @@ import typer
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.cli.agent_client import NoAgent, events_in, get, open_stream
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, home_or_default
@@ -42,14 +42,11 @@ def doctor(
     if self_test:
         _self_test(home_or_default(home), api_key, as_json)
         return
-    steps = Steps()
     found: list[Finding] = []
-    try:
+    with Steps() as steps:
         for step, check in _checks(home_or_default(home), api, home, api_key):
             steps.tell(f"{step} …")
             found += check()
-    finally:
-        steps.stop()
     if as_json:
         print_json([asdict(one) for one in found])
     else:
@@ -62,11 +59,9 @@ def _self_test(home: Path, api_key: str, as_json: bool) -> None:
     from meshinfer.cli.doctor import machine
     from meshinfer.cli.doctor.self_test.parts import run_self_test
 
-    steps, (settings, _) = Steps(), machine.settings(home)
-    try:
+    settings, _ = machine.settings(home)
+    with Steps() as steps:
         report = run_self_test(steps.tell, settings.gpus, [api_key, settings.api_key])
-    finally:
-        steps.stop()
     if as_json:
         print_json(asdict(report))
     else:
@@ -99,7 +94,6 @@ def _checks(
 
 
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
-    from meshinfer.cli.agent_client import NoAgent, get
     from meshinfer.cli.doctor import machine, mesh
     from meshinfer.mesh.build_version import build_version
     from meshinfer.transport.addresses import vpn_interfaces
@@ -125,20 +119,10 @@ def first_event(url: str, api_key: str) -> Any:
     Raises:
         MeshinferError: there is no agent at `url`, or it refuses.
     """
-    import httpx
-
-    from meshinfer.cli.agent_client import answer_of, explain, http_client
-
     try:
-        with http_client(url, api_key) as client, client.stream("GET", "/events") as response:
-            if response.is_error:
-                response.read()
-                answer_of(response, url)
-            for line in response.iter_lines():
-                if line.startswith("data:"):
-                    return json.loads(line.removeprefix("data:"))
-    except httpx.HTTPError as error:
-        raise explain(error, url) from error
+        with open_stream(url, api_key, "GET", "/events") as lines:
+            for event in events_in(lines):
+                return event
     except ValueError as error:
         raise ProtocolError(f"{url} sent an event that is not JSON", do="check --api") from error
     raise ProtocolError(f"{url} did not report the state of the mesh", expected="a meshinfer agent", do="check --api")

@@ -81,28 +81,17 @@ def _python() -> str:
 
 def _prepare(directory: Path) -> None:
     """Write the wheels, their list and the installer."""
-    from meshinfer.cli.share.wheels import needed, pack_all, pip_wheel
-
     wheels = directory / "wheels"
     shutil.rmtree(wheels, ignore_errors=True)
     wheels.mkdir()
-    steps = Steps()
     try:
-        steps.tell("packing …")
-        packages = needed()
-        made = [pip_wheel(wheels)]
-        for wheel in pack_all([one for one in packages if one.name != "pip"], wheels):
-            made.append(wheel)
-            if err.can_redraw:
-                steps.tell(f"packing {len(made)} of {len(packages) + 1}: {wheel.name.partition('-')[0]} …")
+        made = _pack(wheels)
     except OSError as error:
         place = error.filename or directory
         raise Refused(
             f"cannot pack meshinfer into {directory}: {place}: {error.strerror}",
             do="free some space" if error.errno == errno.ENOSPC else "install meshinfer again, or name another --to",
         ) from error
-    finally:
-        steps.stop()
     (directory / "wheels.txt").write_text("".join(f"{wheel.name}\n" for wheel in made))
     folder = resources.files("meshinfer.cli.share")
     installer = (folder / "install.sh").read_text().replace("PYTHON_VERSION", _python().removeprefix("Python "))
@@ -110,6 +99,20 @@ def _prepare(directory: Path) -> None:
     (directory / "fetch.py").write_text((folder / "fetch.py").read_text())
     size = format_bytes(sum(wheel.stat().st_size for wheel in made))
     err.print(f"{size}, for {_python()} on {platform.system()} {platform.machine()}", style="dim")
+
+
+def _pack(wheels: Path) -> list[Path]:
+    from meshinfer.cli.share.wheels import needed, pack_all, pip_wheel
+
+    with Steps() as steps:
+        steps.tell("packing …")
+        packages = needed()
+        made = [pip_wheel(wheels)]
+        for wheel in pack_all([one for one in packages if one.name != "pip"], wheels):
+            made.append(wheel)
+            if err.can_redraw:
+                steps.tell(f"packing {len(made)} of {len(packages) + 1}: {wheel.name.partition('-')[0]} …")
+    return made
 
 
 def _show(addresses: list[str]) -> None:

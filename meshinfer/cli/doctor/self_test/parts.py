@@ -29,7 +29,7 @@ from typing import Any, Literal
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB, format_bytes
-from meshinfer.cli.agent_client import answer_of, delete, error_of, get, http_client
+from meshinfer.cli.agent_client import delete, events_in, get, open_stream
 from meshinfer.cli.bench.agent import Agent, wait_for_speeds
 from meshinfer.cli.bench.figures import MeasuredAnswer, Summary, figures_of, summarise
 from meshinfer.cli.bench.measuring import WARM_UP_TOKENS, Measurement
@@ -356,17 +356,10 @@ def _complete(url: str, request: Request, on_token: Callable[[], None] = lambda:
     sampling = {"temperature": 0} if request.seed is None else {"temperature": 1, "seed": request.seed}
     body = {"model": MODEL, "prompt": request.prompt, "max_tokens": request.count, "stream": True, **sampling}
     text = ""
-    with http_client(url, "") as client, client.stream("POST", "/v1/completions", json=body) as response:
-        if response.is_error:
-            response.read()
-            answer_of(response, url)
-        for line in response.iter_lines():
-            if line.startswith("data: {"):
-                event = json.loads(line.removeprefix("data: "))
-                if "error" in event:
-                    raise error_of(event, response.status_code)
-                text += event["choices"][0]["text"]
-                on_token()
+    with open_stream(url, "", "POST", "/v1/completions", body) as lines:
+        for event in events_in(lines):
+            text += event["choices"][0]["text"]
+            on_token()
     return SampledTokens(request, tuple(token_ids(text)))
 
 
