@@ -280,6 +280,22 @@ class EngineStage(Protocol):
         """Free all attached caches, except those of sessions in `lengths` that have that many tokens, which are returned."""
         ...
 
+    def copy_cache(self, session: int, length: int) -> SequenceCache | None:
+        """A detached copy of a session's cache, which has `length` tokens. None if it cannot be copied."""
+        ...
+
+    def export_cache(self, cache: Any, start: int) -> bytes:
+        """The positions of a detached cache from `start` on, in the engine's own format."""
+        ...
+
+    def import_cache(self, cache: Any, data: bytes) -> None:
+        """Append exported positions to a detached cache. They come from the same model, layers and tensor rank.
+
+        Raises:
+            ProtocolError: they do not begin at its end, or do not match this stage. The cache is then unusable.
+        """
+        ...
+
     def batches(self) -> Mapping[int, int]:
         """For each session in a padded batch, the number of that batch."""
         return {}

@@ -234,15 +234,18 @@ class SessionTable(Generic[_Cache]):
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self._kept), default=0)
 
-    def recall(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
+    def find(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
         """The entry that is usable for most of `tokens`, which it may exceed; None on a cache miss."""
         best = max(self._kept, key=lambda kept: kept.usable_length(tokens), default=None)
-        length = best.usable_length(tokens) if best else 0
-        if best is None or length == 0:
+        return best if best and best.usable_length(tokens) else None
+
+    def recall(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
+        """As `find`, for a session that may change the entry."""
+        if (best := self.find(tokens)) is None:
             return None
         best.is_interrupted = False
         self._kept.remove(best)
-        if length < len(best.tokens):  # another session may continue them as they are
+        if best.usable_length(tokens) < len(best.tokens):  # another session may continue them as they are
             self._kept.append(best)
             return best.copy()
         return best

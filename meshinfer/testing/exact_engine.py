@@ -15,12 +15,14 @@ from typing import Any
 
 import numpy as np
 
+from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
@@ -60,6 +62,13 @@ class _Cache:
     def activations(self, layer: int, count: int) -> list[int]:
         """The inputs of `layer` for the last `count` tokens."""
         return [(digest + layer) % _PRIME for digest in self.digests[-count:]]
+
+
+@dataclass(frozen=True, slots=True)
+class _ExportedTokens:
+    layers: list[int]
+    start: int
+    tokens: list[int]
 
 
 class _Sampler:
@@ -191,6 +200,22 @@ class ExactStage(PipelineStage):
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, _Cache]:
         caches, self._caches = self._caches, {}
         return {number: cache for number, cache in caches.items() if lengths.get(number) == cache.length > 0}
+
+    def copy_cache(self, session: int, length: int) -> _Cache | None:
+        cache = self._caches.get(session)
+        return cache.copy() if cache and cache.length == length else None
+
+    def export_cache(self, cache: _Cache, start: int) -> bytes:
+        return encode(_ExportedTokens(list(self._layers), start, cache.tokens[start:]))
+
+    def import_cache(self, cache: _Cache, data: bytes) -> None:
+        given = decode(_ExportedTokens, data, len(data))
+        if (given.layers, given.start) != (list(self._layers), cache.length):
+            raise ProtocolError(
+                f"a KV cache of layers {given.layers} from position {given.start}",
+                expected=f"layers {list(self._layers)} from position {cache.length}",
+            )
+        cache.append(given.tokens)
 
     def least_of_ranks(self, value: int) -> int:
         if self._ranks == 1:

@@ -1,11 +1,12 @@
 """The control part of pipeline steps: `StepControl` from stage to stage, `StepAnswer` from the last stage to the first.
 
-The first stage batches the sessions, and the other stages follow it. It assigns a number to each session and to each
-cache; a cache exists on every stage, for that stage's layers. Before a step runs, every stage applies the same
-operations to its caches in the same order (the *cache log*). The last stage answers every step, so that the first
-stage knows the progress of the pipeline; the answer to a decode step contains the tokens.
+The first stage batches the sessions and numbers them, and the other stages follow it. A step has rows of (session, position,
+number of tokens); a row's position also says where that session's KV cache is truncated. Every stage checks a step against its
+own sessions (`pipeline.stage`). The last stage answers every step, so that the first stage knows the progress of the pipeline;
+the answer to a decode step contains the tokens.
 
-Every stage checks a step against its own caches before it applies it (`engine.mlx.kv_cache`).
+**Batch layout.** The first stage also numbers each padded batch cache, and sends the operations on them (the *cache log*). They
+add nothing to the rows, but MLX stages of earlier releases cannot run without them. Only `engine.mlx.kv_cache` applies them.
 
 **Prefix cache** (`pipeline.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.

@@ -94,6 +94,12 @@ class Pipeline:
         self.origin = Origin(records)
         return self._work(until)
 
+    def finish(self) -> list[list[int]]:
+        """Continue the sessions that `run` has left running."""
+        while self._first.has_work:
+            self._first.turn()
+        return list(self.origin.emitted.values())
+
     def fail_over(self, lost: int) -> list[list[int]]:
         """Replace a stage, and finish the sessions in the next epoch."""
         self._load = replace(self._load, epoch=self._load.epoch + 1)
@@ -217,6 +223,47 @@ def test_ended_sessions_keep_only_their_prefix_cache(model: Model):
         stage.clear()
         assert stage.sessions.size_bytes == 0
         assert stage.read_memory().active < before
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_kv_cache_that_is_exported_in_ranges_serves_another_pipeline(model: Model, is_running: bool):
+    source, target = Pipeline(model), Pipeline(model)
+    source.run(*sessions(12)[:2], until=lambda: is_running and all(source.origin.emitted.values()))
+    for old, new in zip(source.stages, target.stages, strict=True):
+        assert bool(old.sessions.positions()) == is_running
+        for start, end in ((0, 10), (10, 36)):
+            data = old.export_prefix(PROMPT[:end], start)
+            assert data is not None
+            new.import_prefix(PROMPT[:end], start, data)
+    assert target.run(wanted(1, PROMPT, 5, GREEDY)) == [model.greedy(PROMPT, 5)]
+    assert list(target.origin.cached.values()) == [36]
+    assert source.finish() == [model.greedy(prompt, 12) for prompt in PROMPTS[:2]]
+
+
+def test_only_cached_positions_are_exported(model: Model):
+    pipeline = Pipeline(model, ())
+    pipeline.run(wanted(1, PROMPT, 1, GREEDY))
+    (stage,) = pipeline.stages
+    assert stage.export_prefix([*PROMPT[:36], 1]) is None
+    assert stage.export_prefix(PROMPT, len(PROMPT)) is None
+
+
+@pytest.mark.parametrize("damage", ["incomplete", "gap", "other start", "other end", "other layers"])
+def test_an_invalid_kv_cache_is_not_imported(model: Model, damage: str):
+    source = Pipeline(model)
+    source.run(wanted(1, PROMPT, 1, GREEDY))
+    whole, end = (source.stages[0].export_prefix(PROMPT, start) or b"" for start in (0, 10))
+    stage = Pipeline(model, (1,) if damage == "other layers" else CUTS).stages[0]
+    arguments = {
+        "incomplete": (PROMPT, 0, whole[:-3]),
+        "gap": (PROMPT, 10, end),
+        "other start": (PROMPT[:30], 0, end),
+        "other end": (PROMPT[:-1], 0, whole),
+        "other layers": (PROMPT, 0, whole),
+    }
+    with pytest.raises(ProtocolError):
+        stage.import_prefix(*arguments[damage])
+    assert stage.sessions.kept == 0
 
 
 @pytest.mark.parametrize("damage", ["no activations", "other shape", "unknown token", "wrong position"])

@@ -30,6 +30,7 @@ from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry
+from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
 from meshinfer.engine.mlx.next_step import NextStep
@@ -68,6 +69,8 @@ class Stepper(PipelineStage):
         self.caches = CacheTable(stage, max_rows)
         self.group = seat.group
         """The tensor group of this stage, or None. Every rank runs the same steps on its own part of the caches."""
+        self._layout: Layout = ()
+        """Empty until the warm-up."""
         self._steps = 0
         self._is_in_step = False
         """The layers are running, or another rank was lost while they did."""
@@ -144,7 +147,11 @@ class Stepper(PipelineStage):
             self.draft.set_limit(context_tokens)
 
     def warm_up(self, tokens: int) -> None:
-        self.stage.warm_up(tokens, self.stage.make_cache())
+        entry = self.new_cache()
+        self.stage.warm_up(tokens, entry.full())
+        self._layout = layout_of(entry)
+        self._measure(entry.full())
+        del entry
         mx.clear_cache()
 
     # --- KV caches ------------------------------------------------------------------------------
@@ -171,6 +178,18 @@ class Stepper(PipelineStage):
             self._is_in_step = False
             self.caches.clear()
         return self.caches.take_apart(lengths)
+
+    def copy_cache(self, session: int, length: int) -> Entry | None:
+        self._forget_decodes()
+        return self.caches.copy_of(session, length)
+
+    def export_cache(self, cache: Entry, start: int) -> bytes:
+        return export_entry(cache, start)
+
+    def import_cache(self, cache: Entry, data: bytes) -> None:
+        if not self._layout:
+            self.warm_up(1)
+        import_entry(cache, data, self._layout)
 
     def batches(self) -> dict[int, int]:
         return self.caches.caches_by_session()
@@ -224,7 +243,7 @@ class Stepper(PipelineStage):
         return outputs
 
     def _measure(self, cache: Any) -> None:
-        """Set `cache_sizes` after the first step. They include shadows, as the size of the prefix cache does."""
+        """Set `cache_sizes` after the warm-up or the first step. They include shadows, as the size of the prefix cache does."""
         if not self.cache_sizes:
             self.cache_sizes = [size for own in {id(own): own for own in cache}.values() for size in _sizes(own)]
 

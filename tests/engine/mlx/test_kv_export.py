@@ -1,0 +1,34 @@
+"""Export and import of each kind of mlx-lm's caches. `tests/engine/test_conformance.py` has what all engines must do."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from meshinfer.wire.records import Sampling
+from tests.pipeline.resume_kit import FragilePipeline, wanted
+
+GREEDY = Sampling(seed=0, temperature=0)
+PROMPT = list(range(5, 45))
+
+
+@pytest.mark.parametrize("name", ["gemma3_text", "deepseek_v3", "falcon_h1", "qwen3_next", "rwkv7"])
+def test_an_imported_cache_continues_with_the_same_tokens(name: str):
+    source, target = FragilePipeline(name), FragilePipeline(name)
+    (answer,) = source.run([replace(wanted(1, PROMPT, 4, GREEDY), guesses=False)])
+    cached = [*PROMPT, *answer[:-1]]
+    for old, new in zip(source.stages, target.stages, strict=True):
+        data = old.export_prefix(cached)
+        assert data is not None
+        new.import_prefix(cached, 0, data)
+    following = [wanted(2, [*PROMPT, *answer, 7, 8, 9], 8, GREEDY)]
+    assert target.run(following) == source.run(following)
+    assert list(target.origin.cached.values()) == [len(cached)]
+
+
+def test_a_window_that_has_wrapped_is_exported_only_at_its_end():
+    pipeline = FragilePipeline("gemma3_text")
+    pipeline.run([wanted(1, PROMPT, 1, GREEDY)])
+    assert pipeline.stages[0].export_prefix(PROMPT[:-1]) is None
+    assert pipeline.stages[0].export_prefix(PROMPT, 30) is not None
