@@ -10,27 +10,27 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.recent_requests import RequestProgress
+from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.errors import BadParameter, ContextExceeded, meshinfer_error_in
 from meshinfer.api.prompts import Prompt, tokenised_prompts
 from meshinfer.api.truncation import prompt_budget
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.instances import Instance
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
@@ -293,6 +293,43 @@ class Generation:
         return tuple(cards[node_id].name if node_id in cards else node_id for node_id in node_ids)
 
 
+class InFlight:
+    """The running requests that have this node as their origin, by id, with a limit for their number."""
+
+    def __init__(self, limit: int, recent: RecentRequests | None = None) -> None:
+        self.limit = limit
+        self._recent = recent or RecentRequests()
+        self._by_id: dict[str, Generation] = {}
+        """All requests that may have sessions."""
+
+    @property
+    def sessions(self) -> int:
+        return sum(generation.concurrent_sessions for generation in self._by_id.values())
+
+    def find(self, request_id: str) -> Generation | None:
+        return self._by_id.get(request_id)
+
+    @contextmanager
+    def hold(self, request_id: str, generation: Generation) -> Generator[None]:
+        """Register the request while it runs.
+
+        Raises:
+            QueueFull: its sessions would exceed the limit.
+        """
+        if self.sessions + generation.concurrent_sessions > self.limit:
+            raise QueueFull(
+                f"this node has {self.sessions} running sessions and {generation.concurrent_sessions} more were requested",
+                expected=f"at most {self.limit} at once",
+                do="try again in a moment, or ask another node",
+            )
+        self._by_id[request_id] = generation
+        try:
+            with self._recent.follow(generation.progress):
+                yield
+        finally:
+            del self._by_id[request_id]
+
+
 def _end_of(answer: TextAnswer, last: Generated | Finished) -> AnswerEnd:
     if answer.stop is None and isinstance(last, Finished) and last.reason == "length":
         return "length"
@@ -314,20 +351,6 @@ def _more_context(card: ModelCard, tokens: int) -> str:
     """The remedy for a context of more than `tokens`, as a suffix of the hint. Empty if the model does not allow that many."""
     longest = card.max_context_tokens
     return f", or free memory or add a laptop: the model allows {longest} tokens" if longest > tokens else ""
-
-
-def reserved_context(instances: tuple[Instance, ...], card: ModelCard, settings: Settings, prompt_tokens: int) -> int:
-    """Number of tokens for prompt and completion together: the reserved context, or the one that would be reserved.
-
-    Broken instances only count if the prompt needs their context, because after a repair it may be smaller.
-    """
-    ours = [found for found in instances if found.placement.model_id == card.model_id]
-    usable = [found for found in ours if found.state != "broken"]
-    ready = [found for found in usable if found.state == "ready"]
-    reserved = max((one.placement.context_tokens for one in ready or usable), default=usual_context(card, settings))
-    if prompt_tokens < reserved:
-        return reserved
-    return max((one.placement.context_tokens for one in ours), default=reserved)
 
 
 def usual_context(card: ModelCard, settings: Settings) -> int:

@@ -21,8 +21,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
 from meshinfer.api.errors import NotFound
-from meshinfer.api.generation import Generation
-from meshinfer.api.in_flight import InFlight
+from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.model_names import with_mesh_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat

@@ -1,4 +1,4 @@
-"""Sends HTTP responses: a generation, streamed or complete, or a large JSON value.
+"""Sends HTTP responses: a generation, streamed or complete, the progress of a long job, or a large JSON value.
 
 The status of a streamed response waits for the first token or error, so that early failures get a proper HTTP status
 and error body. After `api_first_token_wait_seconds` without either (the model is still being placed or loaded, or the
@@ -12,18 +12,17 @@ responses that are not streamed.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
 from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
-from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, status_of
-from meshinfer.api.generation import Generation
-from meshinfer.api.in_flight import InFlight
-from meshinfer.api.spec.endpoints import JSON
+from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, openai_body, status_of
+from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.sse import to_json
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.config import Settings
@@ -32,6 +31,8 @@ from meshinfer.wire.requests import Waiting
 
 FAREWELL_SECONDS = 60.0
 """Time for the client to receive what is already generated. A laptop takes up to half a minute to switch Wi-Fi networks."""
+LINE_SECONDS = 1.0
+_POLL_SECONDS = 0.1
 
 
 class GenerationResponse:
@@ -184,17 +185,17 @@ class _Out:
             self.begun = True
             # Proxies must not buffer or transform the stream.
             headers = {"cache-control": "no-cache, no-transform", "x-accel-buffering": "no"}
-            await self._start(200, self._dialect.content_type, headers)
-        await self._send({"type": "http.response.body", "body": data, "more_body": True})
+            await self._send(_start(200, self._dialect.content_type, self._headers() | headers))
+        await self._send(_body(data))
         self.written_at = trio.current_time()
 
     async def end(self) -> None:
-        await self._send({"type": "http.response.body", "body": b"", "more_body": False})
+        await self._send(_body(b"", is_last=True))
 
     async def whole(self, body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> None:
         length = {"content-length": str(len(body))}
-        await self._start(status, "application/json", {**(headers or {}), **length})
-        await self._send({"type": "http.response.body", "body": body, "more_body": False})
+        await self._send(_start(status, JSON, self._headers() | (headers or {}) | length))
+        await self._send(_body(body, is_last=True))
 
     async def fail(self, error: MeshinferError) -> None:
         """Report an error: with an HTTP status if none was sent, otherwise inside the stream."""
@@ -205,10 +206,72 @@ class _Out:
         else:
             await self.whole(self._dialect.error_body(error), status_of(error), headers_of(error))
 
-    async def _start(self, status: int, content_type: str, headers: dict[str, str]) -> None:
-        fields = {"content-type": content_type, **self._headers(), **headers}
-        pairs = [(name.encode(), value.encode()) for name, value in fields.items()]
-        await self._send({"type": "http.response.start", "status": status, "headers": pairs})
+
+class ProgressLines:
+    """The ASGI response for a long job: a line of JSON about its progress each second. A disconnect cancels the job."""
+
+    def __init__(
+        self,
+        job: Callable[[], Awaitable[None]],
+        line: Callable[[], Mapping[str, Any]],
+        last: Mapping[str, Any],
+        *,
+        error_body: Callable[[MeshinferError], Mapping[str, Any]] = openai_body,
+        status_wait_seconds: float = 0.0,
+        has_begun: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """
+        Args:
+            job: raises a MeshinferError if it fails.
+            line: its progress.
+            last: the last line, if it succeeded. Otherwise that is the `error_body`.
+            error_body: in the format of the protocol.
+            status_wait_seconds: how long the HTTP status waits for an early failure.
+            has_begun: whether early failures are over.
+        """
+        self._job, self._line, self._last, self._error_body = job, line, last, error_body
+        self._status_wait_seconds, self._has_begun = status_wait_seconds, has_begun
+        self._error: MeshinferError | None = None
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        del scope  # ASGI passes it
+        ended = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_client_leaves, receive, nursery.cancel_scope)
+            nursery.start_soon(self._run, ended)
+            await self._wait_for_status(ended)
+            error = self._error
+            status, more = (status_of(error), headers_of(error)) if error else (200, {})
+            await send(_start(status, JSON if ended.is_set() else LINES, more))
+            while not ended.is_set():
+                await send(_body(to_json(self._line()) + b"\n"))
+                with trio.move_on_after(LINE_SECONDS):
+                    await ended.wait()
+            await send(_body(to_json(self._error_body(self._error) if self._error else self._last) + b"\n"))
+            await send(_body(b"", is_last=True))
+            nursery.cancel_scope.cancel()
+
+    async def _wait_for_status(self, ended: trio.Event) -> None:
+        with trio.move_on_after(self._status_wait_seconds):
+            while not (ended.is_set() or self._has_begun()):
+                with trio.move_on_after(_POLL_SECONDS):
+                    await ended.wait()
+
+    async def _run(self, ended: trio.Event) -> None:
+        try:
+            await self._job()
+        except MeshinferError as error:
+            self._error = error
+        ended.set()
+
+
+def _start(status: int, content_type: str, headers: dict[str, str]) -> Message:
+    pairs = [(name.encode(), value.encode()) for name, value in {"content-type": content_type, **headers}.items()]
+    return {"type": "http.response.start", "status": status, "headers": pairs}
+
+
+def _body(data: bytes, *, is_last: bool = False) -> Message:
+    return {"type": "http.response.body", "body": data, "more_body": not is_last}
 
 
 async def cancel_when_client_leaves(receive: Receive, scope: trio.CancelScope) -> None:

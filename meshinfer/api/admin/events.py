@@ -1,37 +1,50 @@
 """GET /events: the state of the mesh, and then each change, as server-sent events.
 
-The first event has the full state. Later ones have the changes (`live_state`) and messages that explain them (`notices`):
+The first event has the full state. Later ones have the changes (`difference`) and messages that explain them (`notices`):
 
     data: {"node_id": "…", "version": "…", "time": 1797966405.5, "key_needed": false,
            "changed": {"nodes": {…}, "instances": {…}, …}, "gone": {}, "news": []}
     data: {"changed": {"members": {"12D3…": {"state": "dead", …}}}, "gone": {"nodes": ["12D3…"]},
            "news": ["bob no longer responds. …"]}
 
-Without changes, an empty event is sent every HEARTBEAT_SECONDS, so that a page notices when the node is lost.
+Each section maps an id to a small JSON object, and only the objects that changed are sent. They contain no prompts, responses
+or secrets. Without changes, an empty event is sent every HEARTBEAT_SECONDS, so that a page notices a lost node.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Container, Iterable
+from dataclasses import asdict
+from typing import Any
 
 import trio
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 import meshinfer
-from meshinfer.api.admin.live_state import State, difference, live_state
+from meshinfer.api.admin.instances import instance_to_json
+from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
-from meshinfer.api.backend import Backend
+from meshinfer.api.backend import Backend, MemberEntry
+from meshinfer.api.models import entry_to_json
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.api.sse import CONTENT_TYPE, data_event
+from meshinfer.base.ids import InstanceId
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology, card_to_json
 
 LOOK_SECONDS = 0.5
 """Polling interval while a client is connected. Tokens per second and loading progress change all the
 time, so waiting for a change signal would not reduce the work."""
 HEARTBEAT_SECONDS = 5.0
+MOST_LINKED_NODES = 32
+"""Links are left out in larger meshes: nobody can read a picture of a thousand links."""
+
+State = dict[str, dict[str, Any]]
+"""Section → id → item."""
 
 
 class EventsApi(Endpoints):
@@ -64,17 +77,78 @@ class EventsApi(Endpoints):
                 "news": [],
             }
         )
-        told = trio.current_time()
+        sent_at = trio.current_time()
         while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
             before, state = state, live_state(self._backend, self._requests, clock_offset)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]
             sentences = news.update(self._backend.topology(), left, trio.current_time())
             changes = difference(before, state)
-            if changes or sentences or trio.current_time() >= told + HEARTBEAT_SECONDS:
-                told = trio.current_time()
+            if changes or sentences or trio.current_time() >= sent_at + HEARTBEAT_SECONDS:
+                sent_at = trio.current_time()
                 yield data_event({**changes, "news": sentences} if changes or sentences else {})
 
     def _is_leaving(self) -> bool:
         card = self._backend.topology().by_id.get(self._backend.node_id)
         return card is None or card.leaving
+
+
+def live_state(backend: Backend, requests: RecentRequests, clock_offset: float) -> State:
+    """`clock_offset` is Unix time minus this node's monotonic time."""
+    topology = backend.topology()
+    pinned = {model_id for card in topology.nodes for model_id in card.pinned}
+    instances = backend.instances()
+    staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
+    return {
+        "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
+        "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
+        "members": _members(backend.members(), clock_offset),
+        "instances": {one.instance_id: instance_to_json(one) for one in instances},
+        "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
+        "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
+        "warnings": {one.text: asdict(one) for one in backend.warnings()},
+        "requests": {one.request_id: one.to_json(clock_offset) for one in requests.all()},
+    }
+
+
+def difference(before: State, after: State) -> dict[str, Any]:
+    """`changed` has the new and changed items of each section, `gone` the ids of the others."""
+    changed: State = {}
+    gone: dict[str, list[str]] = {}
+    for section, items in after.items():
+        known = before.get(section, {})
+        if fresh := {key: item for key, item in items.items() if known.get(key) != item}:
+            changed[section] = fresh
+        if lost := [key for key in known if key not in items]:
+            gone[section] = lost
+    return {"changed": changed, "gone": gone} if changed or gone else {}
+
+
+def _node(card: NodeCard, staying: Container[InstanceId]) -> dict[str, Any]:
+    """`model_room_bytes` is the memory for one more model, after eviction of all but the instances in `staying`."""
+    kept = sum(seat.promised_bytes for seat in card.seats if seat.instance_id in staying)
+    room = max(0, card.memory_usable_bytes - kept - card.runner_overhead_bytes)
+    return {**card_to_json(card), "model_room_bytes": room}
+
+
+def _links(topology: Topology) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for link in topology.links:
+        about = topology.link_to_json(link)
+        del about["age_seconds"]  # changes all the time
+        found[f"{link.source} {link.target}"] = {"source": link.source, "target": link.target, **about}
+    return found
+
+
+def _members(members: Iterable[MemberEntry], clock_offset: float) -> dict[str, Any]:
+    """The nodes whose state is not `alive`."""
+    return {
+        member.node_id: {
+            "name": member.name,
+            "state": member.state,
+            "cause": member.cause,
+            "since": round(member.since + clock_offset),
+        }
+        for member in members
+        if member.state != "alive"
+    }

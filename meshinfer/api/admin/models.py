@@ -26,7 +26,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
-from meshinfer.api.admin.progress_lines import ProgressLines
 from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
@@ -34,6 +33,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, NotFound
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.request_fields import node_named
+from meshinfer.api.response import ProgressLines
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.api.validation import shown, what_is

@@ -1,6 +1,6 @@
 """Adapter for OpenAI's chat completions: parses request bodies and encodes responses. Pure.
 
-`fields.py` defines which fields are ignored and which are rejected.
+`request.py` defines which fields are ignored and which are rejected.
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from meshinfer.api.dialect import (
     token_logprob,
 )
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.openai.fields import supported_fields
-from meshinfer.api.openai.request import OpenAiBody, to_common_input
+from meshinfer.api.openai.request import OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.openai.tools import (
     MAX_TOOLS,

@@ -11,8 +11,7 @@ from pydantic import Field
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationInput, RequestFacts, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
-from meshinfer.api.openai.fields import supported_fields
-from meshinfer.api.openai.request import Int, OpenAiBody, to_common_input
+from meshinfer.api.openai.request import Int, OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import TextCompletion

@@ -1,24 +1,194 @@
-"""The fields that OpenAI's chat completions and legacy completions have in common, and their conversion. Pure."""
+"""The fields that OpenAI's chat completions and legacy completions have in common, and their conversion. Pure.
+
+A field that cannot change the response is ignored. One that would change it and is not supported is rejected by name,
+unless its value asks for what happens anyway, such as `"modalities": ["text"]`. Null means absent.
+"""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Annotated, Any, cast
 
 from pydantic import Field
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput
-from meshinfer.api.errors import BadParameter
-from meshinfer.api.openai.fields import IGNORED, NOT_SERVED, OTHER_NAMES
-from meshinfer.api.openai.guided_fields import GuidedFields
-from meshinfer.api.request_fields import Int, ModelName, StopStrings, Strict, TokenLimit, also_accepting, model_id_of
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.request_fields import (
+    Int,
+    ModelName,
+    StopStrings,
+    Strict,
+    TokenLimit,
+    also_accepting,
+    model_id_of,
+    without_nulls,
+)
+from meshinfer.api.sampling_options import (
+    IGNORED_DETAILS,
+    REFUSED_UNLESS,
+    SYNONYMS,
+    SamplingOptions,
+    supported_sampling,
+    with_sampling,
+)
 from meshinfer.api.sampling_options import MAX_BIASES as MAX_BIASES  # noqa: PLC0414 - a public name of this module
-from meshinfer.api.sampling_options import SamplingOptions, with_sampling
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import what_is
 
 # OpenAI's limit. Each choice is a separate session.
 MAX_CHOICES = 128
+
+
+# OpenAI's fields about end users, storage, caching, speed and price, and those of other servers that clients also send
+# to this one. By their definitions they do not change a response.
+IGNORED = frozenset(
+    (
+        *("user", "metadata", "store", "safety_identifier", "service_tier", "prediction"),
+        *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention"),
+        *("cache_prompt", "id_slot", "timings_per_token", "return_progress", "keep_alive", "request_id", "priority"),
+        *("guided_decoding_backend", "guided_whitespace_pattern"),
+        *("include_reasoning", "reasoning_format", "usage", "provider", "transforms", "route", "cache_control"),
+        *("chat_id", "session_id", "conversation_id", "cache_salt", "tool_stream", "parse_tool_calls"),
+        *("add_generation_prompt", "models", "backend_sampling", "n_keep", "n_discard"),
+        *IGNORED_DETAILS,
+    )
+)
+
+# Unsupported fields, with the values that have no effect.
+NOT_SERVED: Mapping[str, tuple[Any, ...]] = {
+    "modalities": (["text"], []),
+    "audio": (),
+    "verbosity": ("medium",),
+    "web_search_options": (),
+    "moderation": (),
+    # Settings of vLLM, llama.cpp and others. Some clients send each of them, with the value that switches it off.
+    **REFUSED_UNLESS,
+    "skip_special_tokens": (True,),
+    "spaces_between_special_tokens": (True,),
+    "include_stop_str_in_output": (False,),
+    "return_token_ids": (False,),
+    "n_probs": (0,),
+    "t_max_predict_ms": (0, -1),
+    "lora": ([],),
+    "plugins": ([],),
+    "enable_search": (False,),
+    "safe_prompt": (False,),
+}
+
+# Other servers' names of supported fields.
+OTHER_NAMES: Mapping[str, str] = {
+    **SYNONYMS,
+    "n_predict": "max_tokens",
+    "max_new_tokens": "max_tokens",
+    "stopping_strings": "stop",
+}
+
+_REASONS: Mapping[str, str] = {
+    "modalities": "only text output is supported",
+    "audio": "only text output is supported",
+    "verbosity": "no model has this setting",
+    "web_search_options": "web search is not available",
+    "moderation": "moderation is not available",
+}
+
+
+def supported_fields(body: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields of `body` that are supported.
+
+    Raises:
+        UnsupportedParameter: a field asks for something that is not supported.
+    """
+    given = supported_sampling(body, ("n", "best_of", "grammar"))
+    for other, name in OTHER_NAMES.items():
+        if other in given:
+            value = given.pop(other)
+            given.setdefault(name, value)
+    for name, harmless in NOT_SERVED.items():
+        if name in given and given[name] not in harmless:
+            why = _REASONS.get(name, "this server does not implement it")
+            raise UnsupportedParameter(name, f"'{name}' is not supported: {why}", do="leave it out")
+    if not given.get("stream"):
+        given.pop("stream_options", None)
+    if isinstance(given.get("stream_options"), Mapping):
+        given["stream_options"] = without_nulls(given["stream_options"])
+    if not given.get("logprobs") and given.get("top_logprobs") == 0:
+        given.pop("top_logprobs")
+    return {key: value for key, value in given.items() if key not in IGNORED and key not in NOT_SERVED}
+
+
+Schema = dict[str, Any] | bool | str
+"""A JSON schema, or its text."""
+Choices = Annotated[list[str], Field(min_length=1, max_length=1024)]
+
+
+class _StructuredOutputs(Strict):
+    # pydantic reserves the name `json`.
+    schema_: Schema | None = Field(default=None, alias="json")
+    regex: str | None = None
+    choice: Choices | None = None
+    grammar: str | None = None
+    json_object: bool | None = None
+
+
+class GuidedFields(Strict):
+    """Structured output fields of other servers, for formats that OpenAI's `response_format` cannot express.
+
+    | server     | fields                                                                          |
+    |------------|---------------------------------------------------------------------------------|
+    | vLLM       | `structured_outputs` with `json`, `regex`, `choice`, `grammar` or `json_object` |
+    | older vLLM | `guided_json`, `guided_regex`, `guided_choice`, `guided_grammar`                |
+    | llama.cpp  | `json_schema`, `grammar`                                                        |
+    """
+
+    structured_outputs: _StructuredOutputs | None = None
+    guided_json: Schema | None = None
+    guided_regex: str | None = None
+    guided_choice: Choices | None = None
+    guided_grammar: str | None = None
+    json_schema: Schema | None = None
+    grammar: str | None = None
+
+    @property
+    def guided_format(self) -> AnswerFormat | None:
+        """The format that these fields ask for. Raises BadParameter if there are several."""
+        inner = self.structured_outputs or _StructuredOutputs()
+        given = {
+            "structured_outputs.json": _by_schema(inner.schema_),
+            "structured_outputs.regex": _by("regex", inner.regex),
+            "structured_outputs.choice": _by_choice(inner.choice),
+            "structured_outputs.grammar": _by("lark", inner.grammar),
+            "structured_outputs.json_object": AnswerFormat("json_object") if inner.json_object else None,
+            "guided_json": _by_schema(self.guided_json),
+            "guided_regex": _by("regex", self.guided_regex),
+            "guided_choice": _by_choice(self.guided_choice),
+            "guided_grammar": _by("lark", self.guided_grammar),
+            "json_schema": _by_schema(self.json_schema),
+            "grammar": _by("lark", self.grammar),
+        }
+        found = {name: form for name, form in given.items() if form is not None}
+        if len(found) > 1:
+            one, other, *_ = found
+            raise BadParameter(
+                other, f"'{other}' cannot be combined with '{one}'", expected="one format for the answer"
+            )
+        return next(iter(found.values()), None)
+
+
+def _by(kind: Any, source: str | None) -> AnswerFormat | None:
+    return AnswerFormat(kind, source) if source else None  # clients send an empty text for none
+
+
+def _by_schema(schema: Schema | None) -> AnswerFormat | None:
+    if schema is None or schema == "":
+        return None
+    return AnswerFormat("json_schema", schema if isinstance(schema, str) else to_json(schema).decode())
+
+
+def _by_choice(choices: list[str] | None) -> AnswerFormat | None:
+    if choices is None:
+        return None
+    return AnswerFormat("lark", f"start: {' | '.join(json.dumps(text, ensure_ascii=False) for text in choices)}")
 
 
 class _StreamOptions(Strict):

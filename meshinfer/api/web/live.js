@@ -10,7 +10,7 @@ const KEPT_NEWS = 50;
 const COLOURS = 8; // .node-0 to .node-7 in style.css
 const LOSS_SECONDS = 30; // a repair begins a few seconds after the loss, and takes some
 
-/** Sections as in api/admin/live_state.py. `connection`: connecting, open, lost or signed-out. */
+/** Sections as in api/admin/events.py. `connection`: connecting, open, lost or signed-out. */
 let state = {
   connection: "connecting",
   updatedAt: 0,

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
 from meshinfer.base.errors import BadInput
-from meshinfer.text.grammar.compiler import Lark, grammar_of, json_value
-from meshinfer.text.grammar.json_schema import closed
+from meshinfer.text.grammar.compiler import Lark, closed, grammar_of, json_value
 from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
 
 MOST_CALLS = 32
