@@ -7,17 +7,15 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
+from meshinfer.models.progress import ProgressObserver, read_chunks
 
 
 def sha256_of(path: Path, watch: ProgressObserver) -> str:
     """Hex digest of a file. Reads about 1.5 GB/s on a machine with SHA instructions, otherwise 0.4 GB/s."""
-    digest, done, total = hashlib.sha256(), 0, path.stat().st_size
+    digest = hashlib.sha256()
     with path.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
+        for chunk in read_chunks(file, f"verifying {path.name}", path.stat().st_size, watch):
             digest.update(chunk)
-            done += len(chunk)
-            watch(f"verifying {path.name}", done, total)
     return digest.hexdigest()
 
 

@@ -122,6 +122,11 @@ def files_digest(files: Iterable[ModelFile]) -> str:
     return digest_hex(*sorted(f"{file.name} {file.sha256}".encode() for file in files), length_bytes=8)
 
 
+def has_code(info: ModelInfo) -> bool:
+    """Whether the model comes with its own code. Such a model has no index of pieces."""
+    return any(is_code(file.name) for file in info.files)
+
+
 def text_files(info: ModelInfo) -> tuple[ModelFile, ...]:
     """The files that an origin needs: tokenizer, templates and configs."""
     return tuple(file for file in info.files if is_text_file(file.name))

@@ -244,6 +244,10 @@ def joined(use: int, other: int) -> int:
     return ENDS if {use, other} <= {FIRST, LAST, ENDS} else EVERY
 
 
+def bytes_in(pieces: Iterable[Piece]) -> int:
+    return sum(piece.length for piece in pieces)
+
+
 def piece_buffer() -> memoryview:
     """Memory for one piece. Filling a new bytearray with zeros would stop all threads, for up to 0.1 s in a virtual machine."""
     return memoryview(mmap.mmap(-1, PIECE_BYTES, flags=mmap.MAP_PRIVATE))

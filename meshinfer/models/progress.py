@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
+from typing import IO, ClassVar
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import ModelId
@@ -57,20 +57,12 @@ class Stopped(MeshinferError):
     code: ClassVar[str] = "stopped"
 
 
-def _ignore(progress: Progress) -> None:
-    """The default: do not report progress."""
-
-
-def _never() -> bool:
-    return False
-
-
 @dataclass(frozen=True, slots=True)
 class ProgressObserver:
     """Receives the progress of a job, and can stop it. A job calls it after each chunk."""
 
-    progress: Callable[[Progress], None] = field(default=_ignore)
-    should_stop: Callable[[], bool] = field(default=_never)
+    progress: Callable[[Progress], None] = lambda _: None
+    should_stop: Callable[[], bool] = lambda: False
 
     def __call__(self, what: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
         """Report the progress.
@@ -81,6 +73,15 @@ class ProgressObserver:
         if self.should_stop():
             raise Stopped(f"stopped while {what}", do="pull again to continue from here")
         self.progress(Progress(what, done_bytes, total_bytes))
+
+
+def read_chunks(file: IO[bytes], what: str, total_bytes: int, watch: ProgressObserver) -> Iterator[bytes]:
+    """The rest of an open file. Reports the progress after each chunk, and raises as `watch`."""
+    done_bytes = 0
+    while chunk := file.read(CHUNK_BYTES):
+        yield chunk
+        done_bytes += len(chunk)
+        watch(what, done_bytes, total_bytes)
 
 
 class TransferMeter:

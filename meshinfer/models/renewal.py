@@ -9,7 +9,6 @@ model is served with its old description.
 from __future__ import annotations
 
 import logging
-import threading
 from functools import partial
 
 import trio
@@ -17,9 +16,10 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
-from meshinfer.models.formats.own_code import is_code
+from meshinfer.models.manifest import has_code
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
+from meshinfer.models.transfer.whole_files import cancellable
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.messages import ModelInfo
 
@@ -32,8 +32,7 @@ def is_outdated(card: ModelCard) -> bool:
 
 def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
     """Whether the card is outdated, or there is no index of pieces. Models with code have none: they are copied whole."""
-    has_code = any(is_code(file.name) for file in info.files)
-    return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code)
+    return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code(info))
 
 
 def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = describe) -> tuple[ModelId, ...]:
@@ -57,10 +56,4 @@ def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = d
 
 async def keep_renewed(store: ModelStore) -> None:
     """Run `renew_all` in a thread. The thread ends soon after this is cancelled."""
-    stopping = threading.Event()
-    try:
-        await trio.to_thread.run_sync(
-            renew_all, store, ProgressObserver(should_stop=stopping.is_set), abandon_on_cancel=True
-        )
-    finally:
-        stopping.set()
+    await trio.to_thread.run_sync(renew_all, store, cancellable(ProgressObserver()), abandon_on_cancel=True)

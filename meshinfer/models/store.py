@@ -489,25 +489,25 @@ class ModelStore:
             UnknownModel: there is neither.
             DeadlineExceeded: the model is being pulled.
         """
-        place, partial = self._place(model_id), self.root / ".partial" / directory_name(model_id)
+        place, partial = self._place(model_id), self.partial(model_id).root
         self.directory.require()
         has_parts = any(parts.find(model_id) for parts in PartStore.of_all_gpus(self.root))
         if not place.exists() and not partial.exists() and not has_parts:
             raise self._unknown(model_id)
         with disk_errors(self.root), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             PartStore(self.root).remove(model_id)
-            shutil.rmtree(partial, ignore_errors=True)
-            self._remove_place(place, partial)
+            self._remove_place(model_id)
 
     def remove_whole(self, model_id: ModelId) -> None:
         """Delete a complete model and keep its parts. Raises as `remove`."""
         with disk_errors(self.root), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._require(model_id)
-            partial = self.partial(model_id)
-            partial.discard()
-            self._remove_place(self._place(model_id), partial.root)
+            self._remove_place(model_id)
 
-    def _remove_place(self, place: Path, partial: Path) -> None:
+    def _remove_place(self, model_id: ModelId) -> None:
+        """Delete the complete and the unfinished copy of a model."""
+        place, partial = self._place(model_id), self.partial(model_id).root
+        shutil.rmtree(partial, ignore_errors=True)
         if place.exists():
             # Moved away first, so that a removal that is killed does not leave an incomplete model in place.
             partial.parent.mkdir(exist_ok=True)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 
-from meshinfer.models.pieces import Piece, piece_buffer
+from meshinfer.models.pieces import Piece, bytes_in, piece_buffer
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_pieces import StoredPieces, is_intact
 from meshinfer.system.files import status_of
@@ -71,7 +71,7 @@ class VerifiedPieces:
     def verify(self, stored: StoredPieces, pieces: Iterable[Piece], watch: ProgressObserver) -> Iterator[Piece]:
         """Check `pieces`, except intact ones in unchanged files. Yields those that are damaged or unreadable."""
         pieces = list(pieces)
-        buffer, done, total = piece_buffer(), 0, sum(piece.length for piece in pieces)
+        buffer, done, total = piece_buffer(), 0, bytes_in(pieces)
         for piece in pieces:
             done += piece.length
             if self._stamps.get(piece.number) != _stamp(stored, piece):

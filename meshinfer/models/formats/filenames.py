@@ -118,6 +118,12 @@ def is_pickle(name: str) -> bool:
     return any(fnmatchcase(name.casefold(), kind) for kind in _PICKLES)
 
 
+def shard_set(name: str) -> tuple[str, int]:
+    """Key of the numbered set to which a file belongs; a file without a number is a set of its own."""
+    match = SHARD.fullmatch(name)
+    return (match[1], int(match[3])) if match else (name, 0)
+
+
 def missing_shards(names: Collection[str]) -> tuple[str, ...]:
     """Names of the files that are missing in numbered sets."""
     missing: dict[str, None] = {}

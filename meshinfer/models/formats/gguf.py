@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.formats.filenames import SHARD, missing_shards
+from meshinfer.models.formats.filenames import SHARD, missing_shards, shard_set
 
 # type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
@@ -66,9 +66,8 @@ def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
     size = size_bytes or source.stat().st_size
     with source.open("rb") as file:
         reader = _Reader(file, source, size)
-        if reader.take(4) != b"GGUF" or (version := reader.number("<I")) not in (2, 3):
+        if reader.take(4) != b"GGUF" or reader.number("<I") not in (2, 3):
             raise CorruptModel(f"{source} is not a GGUF file of version 2 or 3", expected="a whole GGUF file")
-        del version
         tensor_count, entry_count = reader.count(), reader.count()
         metadata: dict[str, Any] = {}
         for _ in range(entry_count):
@@ -175,17 +174,14 @@ def gguf_parts(file: Path) -> tuple[Path, ...]:
     Raises:
         CorruptModel: a part is missing.
     """
-    match = SHARD.fullmatch(file.name)
-    if match is None:
+    _, count = own_set = shard_set(file.name)
+    if not count:
         return (file,)
-    stem, _, count, kind = match.groups()
-    names = sorted(path.name for path in file.parent.iterdir() if path.name.startswith(f"{stem}-") and path.is_file())
-    parts = [
-        name for name in names if (one := SHARD.fullmatch(name)) and (one[1], one[3], one[4]) == (stem, count, kind)
-    ]
+    paths = (path for path in file.parent.iterdir() if path.suffix == file.suffix and shard_set(path.name) == own_set)
+    parts = sorted(path.name for path in paths if path.is_file())
     if missing := missing_shards(parts):
         raise CorruptModel(
-            f"{file.name} is one of {int(count)} parts, and {file.parent / missing[0]} is missing",
+            f"{file.name} is one of {count} parts, and {file.parent / missing[0]} is missing",
             expected="all parts in one directory",
             do="fetch the missing parts",
         )

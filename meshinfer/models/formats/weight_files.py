@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.models.formats.filenames import SHARD, is_model_file, is_weights, missing_shards
+from meshinfer.models.formats.filenames import is_model_file, is_weights, missing_shards, shard_set
 from meshinfer.models.formats.safetensors import (
     TensorHeader,
     check_index,
@@ -92,11 +92,7 @@ def choose_weight_files(
     Raises:
         BadInput: there are two different sets of weights.
     """
-    indexed = frozenset(weight_map.values())
-    if indexed and indexed <= tensors.keys():
-        # An outdated index may name only some shards of a set.
-        sets = {_set_of(name) for name in indexed}
-        files = sorted(name for name in tensors if _set_of(name) in sets)
+    if files := _indexed_files(tensors.keys(), weight_map):
         _refuse_conflicts(where, files, tensors, are_equal)
         known = frozenset(tensor for name in files for tensor in tensors[name])
         others = [
@@ -105,7 +101,7 @@ def choose_weight_files(
         return WeightFiles(tuple(files), () if _overlapping(others, tensors) else tuple(others))
     by_set: dict[tuple[str, int], list[str]] = {}
     for name in sorted(tensors):
-        by_set.setdefault(_set_of(name), []).append(name)
+        by_set.setdefault(shard_set(name), []).append(name)
     chosen: list[str] = []
     for _, names in sorted(by_set.items(), key=lambda item: _rank(*item)):
         pairs = [(old, new) for new in names for old in chosen if not _disjoint(tensors, old, new)]
@@ -120,21 +116,18 @@ def choose_weight_files(
 def weight_files_by_name(names: Collection[str], weight_map: Mapping[str, str]) -> tuple[str, ...]:
     """The files that may be weights, when only names are known: those of the index if it is complete, else all."""
     candidates = sorted(name for name in names if _is_weights(name))
+    return tuple(_indexed_files(candidates, weight_map) or candidates)
+
+
+def _indexed_files(names: Collection[str], weight_map: Mapping[str, str]) -> list[str]:
+    """The files among `names` that belong to the index, sorted; none if one that it names is missing."""
     indexed = frozenset(weight_map.values())
-    if indexed and indexed <= set(candidates):
-        sets = {_set_of(name) for name in indexed}
-        return tuple(name for name in candidates if _set_of(name) in sets)
-    return tuple(candidates)
+    sets = {shard_set(name) for name in indexed}  # an outdated index may name only some shards of a set
+    return sorted(name for name in names if shard_set(name) in sets) if indexed.issubset(names) else []
 
 
 def _is_weights(name: str) -> bool:
     return is_weights(name) and is_model_file(name)
-
-
-def _set_of(name: str) -> tuple[str, int]:
-    """Key of the numbered set to which a file belongs; a file without a number is a set of its own."""
-    match = SHARD.fullmatch(name)
-    return (match[1], int(match[3])) if match else (name, 0)
 
 
 def _rank(key: tuple[str, int], names: Sequence[str]) -> tuple[bool, bool, bool, str]:
@@ -145,7 +138,7 @@ def _rank(key: tuple[str, int], names: Sequence[str]) -> tuple[bool, bool, bool,
 
 def _is_rival(names: Sequence[str], chosen: Sequence[str]) -> bool:
     """Whether the names leave open which of two sets is meant."""
-    return _rank(_set_of(names[0]), names)[:2] == _rank(_set_of(chosen[0]), chosen)[:2]
+    return _rank(shard_set(names[0]), names)[:2] == _rank(shard_set(chosen[0]), chosen)[:2]
 
 
 def _disjoint(tensors: Tensors, first: str, second: str) -> bool:

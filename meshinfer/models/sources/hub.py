@@ -26,6 +26,7 @@ from meshinfer.models import engine_jobs
 from meshinfer.models.formats.adapters import (
     ADAPTER_CONFIG,
     ADAPTER_FILES,
+    LoraAdapter,
     base_named_by,
     has_adapter,
     is_adapter_alone,
@@ -47,16 +48,7 @@ from meshinfer.models.formats.safetensors import read_weight_map
 from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
-from meshinfer.models.sources.directory import (
-    BaseModel,
-    FindBase,
-    file_names,
-    no_base,
-    note_unused,
-    take_adapter,
-    take_directory,
-)
-from meshinfer.models.sources.http_download import open_client
+from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
 from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
@@ -90,8 +82,6 @@ class HubSource:
                 self._cached = self._in_cache(PeerLost("not in the cache"))
                 return self._cached.name
         watch(f"asking {endpoint()} for {self.repository}")
-        with open_client():  # reports an unusable proxy or certificate by name
-            pass
         try:
             self._revision, self._listed = repository.list_files(watch)
         except PeerLost as lost:
@@ -112,7 +102,9 @@ class HubSource:
         if self._revision == MAIN:  # a mirror that names no revision
             files = repository.measure(MAIN, files, watch)
         state = digest_hex(*(f"{file.name} {file.etag or self._revision}".encode() for file in files))
-        return state + (self._base(repository, watch).state if is_adapter_alone(names) else "")
+        if is_adapter_alone(names):
+            state += self.find_base(base_on_hub(repository, self._revision, self._listed, watch), None).state
+        return state
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Fetch the model's files, from the hub's cache on this machine where possible.
@@ -131,17 +123,15 @@ class HubSource:
         if is_adapter_alone(names):
             with tempfile.TemporaryDirectory(prefix="meshinfer-adapter-") as temporary:
                 adapter = self._fetch_adapter(Path(temporary), watch)
-                base = self.find_base(read_adapter(adapter, self.repository).base, None)
-                take_directory(adapter, base, f"hub {self.repository}@{revision}", staging, watch)
+                base = self.find_base(adapter.base, None)
+                take_directory(adapter.file.parent, base, f"hub {self.repository}@{revision}", staging, watch)
             return {}
         if ggufs := gguf_files(listed, self.repository):
             fetch_gguf(repository, revision, repository.measure(revision, ggufs, watch), staging, watch)
             self.transfer = repository.last_transfer
             return {}
         wanted = prepare(repository, revision, listed, staging, watch)
-        adapter = None
-        if has_adapter(names):
-            adapter = read_adapter(self._fetch_adapter(staging.scratch, watch), self.repository)
+        adapter = self._fetch_adapter(staging.scratch, watch) if has_adapter(names) else None
         files = repository.fetch(revision, wanted, staging, watch)
         self._files, self.transfer = tuple(files), repository.last_transfer
         if adapter:
@@ -175,18 +165,13 @@ class HubSource:
                     name.symlink_to(os.path.relpath(blob, name.parent))
             (root / "refs" / MAIN).write_text(self._revision)
 
-    def _base(self, repository: HubRepository, watch: ProgressObserver) -> BaseModel:
-        return self.find_base(base_on_hub(repository, self._revision, self._listed, watch), None)
-
-    def _fetch_adapter(self, scratch: Path, watch: ProgressObserver) -> Path:
-        """A directory below `scratch` with the repository's adapter and its text files."""
+    def _fetch_adapter(self, scratch: Path, watch: ProgressObserver) -> LoraAdapter:
+        """The repository's adapter, with its text files in a directory below `scratch`."""
         names = (ADAPTER_CONFIG, *ADAPTER_FILES)
         files = [file for file in self._listed if file.name in names or is_text_file(file.name)]
         own = PartialModel(self.model_id, scratch / "adapter")
-        own.begin(self._revision)
-        HubRepository(self.repository).fetch_verified(self._revision, files, own, watch)
-        read_adapter(own.files, self.repository)
-        return own.files
+        directory = HubRepository(self.repository).fetch_verified(self._revision, files, own, watch)
+        return read_adapter(directory, self.repository)
 
     def _in_cache(self, lost: PeerLost) -> Path:
         """A revision that is complete in the hub's cache. Raises `lost` if there is none."""
@@ -227,10 +212,9 @@ def _has_newer(cache: Path, held: Manifest) -> bool:
 def base_on_hub(repository: HubRepository, revision: str, listed: Sequence[HubFile], watch: ProgressObserver) -> str:
     """The base model that the config of a repository's adapter names; empty if it names none."""
     with tempfile.TemporaryDirectory(prefix="meshinfer-adapter-") as temporary:
+        config = [file for file in listed if file.name == ADAPTER_CONFIG]
         own = PartialModel(ModelId(repository.name), Path(temporary) / "adapter")
-        own.begin(revision)
-        repository.fetch(revision, [file for file in listed if file.name == ADAPTER_CONFIG], own, watch)
-        return base_named_by(read_json(own.files / ADAPTER_CONFIG))
+        return base_named_by(read_json(repository.fetch_verified(revision, config, own, watch) / ADAPTER_CONFIG))
 
 
 def prepare(
@@ -249,6 +233,15 @@ def prepare(
     Raises:
         BadInput: it cannot run here.
     """
+
+    def fetch_code() -> list[HubFile]:
+        """Fetch the code among the files if the model needs it and it is trusted. Returns what was fetched."""
+        if not (staging.trusts_code and needs_code(staging.files)):
+            return []
+        code = repository.fetch(revision, [file for file in listed if is_code(file.name)], staging, watch)
+        staging.record_trust()
+        return code
+
     names = [file.name for file in listed]
     check_names(names, where=repository.name)
     staging.begin(f"hub {repository.name}@{revision}", endpoint())
@@ -256,7 +249,7 @@ def prepare(
     with _discarded_if_refused(staging):
         config = read_json(staging.files / CONFIG)
         check_config(config, where=repository.name, names=names, trusts_code=staging.trusts_code)
-        code = _fetch_code(repository, revision, listed, staging, watch)
+        code = fetch_code()
         if runs_engine:
             engine_jobs.check_runs(staging.files, watch)
     weights = weight_files_by_name(names, read_weight_map(staging.files))
@@ -265,25 +258,10 @@ def prepare(
     ]
     if TOKENIZER not in names:
         repository.fetch(revision, [file for file in files if not is_weights(file.name)], staging, watch)
-        _fetch_code(repository, revision, listed, staging, watch)
+        fetch_code()
         with _discarded_if_refused(staging):
             engine_jobs.complete_tokenizer(staging.files, watch)
     return [*files, *code]
-
-
-def _fetch_code(
-    repository: HubRepository,
-    revision: str,
-    listed: Sequence[HubFile],
-    staging: PartialModel,
-    watch: ProgressObserver,
-) -> list[HubFile]:
-    """Fetch the code among the files if the model needs it and it is trusted. Returns what was fetched."""
-    if not (staging.trusts_code and needs_code(staging.files)):
-        return []
-    code = repository.fetch(revision, [file for file in listed if is_code(file.name)], staging, watch)
-    staging.record_trust()
-    return code
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models import engine_jobs
-from meshinfer.models.formats.filenames import CONFIG, SHARD, gguf_type
+from meshinfer.models.formats.filenames import CONFIG, gguf_type, shard_set
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
@@ -36,13 +36,15 @@ def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
         BadInput: it has only files that cannot be converted.
     """
     found = [file for file in listed if file.name.casefold().endswith(".gguf")]
-    if not found or any(file.name == CONFIG and _has_weights(listed) for file in listed):
+    names = [file.name for file in listed]
+    if not found or (CONFIG in names and any(name.endswith(".safetensors") for name in names)):
         return []
     models = [file for file in found if "mmproj" not in file.name.casefold()]
     for kind in (*_KINDS, ""):
         for file in models:
             if gguf_type(file.name) == kind:
-                return _with_other_parts(file, models)
+                parts = (other for other in models if shard_set(other.name) == shard_set(file.name))
+                return sorted(parts, key=lambda part: part.name)
     kinds = sorted({gguf_type(file.name) for file in models})
     raise BadInput(
         f"repository {where} has only GGUF files of the types {', '.join(kinds)}",
@@ -82,28 +84,10 @@ def fetch_gguf(
     if any(staging.files.iterdir()):
         return  # an earlier attempt has already converted it
     describe_gguf(repository, revision, files, watch)
-    original = PartialModel(staging.model_id, staging.scratch / "gguf")
-    original.begin(revision)
-    repository.fetch_verified(revision, files, original, watch)
-    convert_into(original.files / files[0].name, staging, watch, take_source=True)
-
-
-def _has_weights(listed: Sequence[HubFile]) -> bool:
-    return any(file.name.endswith(".safetensors") for file in listed)
-
-
-def _with_other_parts(file: HubFile, files: Sequence[HubFile]) -> list[HubFile]:
-    """All files of a split model, in order."""
-    if not (shard := SHARD.fullmatch(file.name)):
-        return [file]
-    return sorted(
-        (
-            other
-            for other in files
-            if (match := SHARD.fullmatch(other.name)) and (match[1], match[3]) == (shard[1], shard[3])
-        ),
-        key=lambda other: other.name,
+    original = repository.fetch_verified(
+        revision, files, PartialModel(staging.model_id, staging.scratch / "gguf"), watch
     )
+    convert_into(original / files[0].name, staging, watch, take_source=True)
 
 
 def _missing_bytes(beginning: Path, size_bytes: int) -> int:

@@ -19,7 +19,6 @@ from meshinfer.models.digests import joint_digest
 from meshinfer.models.formats.adapters import has_adapter, is_adapter_alone
 from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.http_download import open_client
 from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_gguf import describe_gguf, gguf_files
@@ -39,8 +38,6 @@ def describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel 
         PeerLost: the hub cannot be reached.
     """
     repository = HubRepository(model_id)
-    with open_client():  # reports an unusable proxy or certificate by name
-        pass
     revision, listed = repository.list_files(watch)
     if known and known.download.revision == revision:
         return known

@@ -14,7 +14,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import read_range
 from meshinfer.models.formats.filenames import is_weights
-from meshinfer.models.pieces import Piece, piece_buffer
+from meshinfer.models.pieces import Piece, bytes_in, piece_buffer
 from meshinfer.models.sources.hub_errors import endpoint, hub_errors
 from meshinfer.models.sources.hub_repository import open_hub_client
 from meshinfer.system.files import descriptor_path
@@ -34,7 +34,7 @@ def contiguous_runs(pieces: Iterable[Piece]) -> list[list[Piece]]:
     weights = sorted(piece for piece in pieces if is_weights(piece.file))
     for _, group in groupby(weights, lambda piece: (piece.file, piece.divided or piece.number)):
         unit = list(group)
-        first, length = unit[0], sum(piece.length for piece in unit)
+        first, length = unit[0], bytes_in(unit)
         if first.divided and length < first.divided.end - first.divided.begin:
             continue
         follows = runs and (runs[-1][-1].file, runs[-1][-1].number + 1) == (first.file, first.number)

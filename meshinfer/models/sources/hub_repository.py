@@ -125,6 +125,7 @@ class HubRepository:
             ]
             return found.sha or MAIN, files
 
+        open_client().close()  # reports an unusable proxy or certificate by name
         host = f"asking {endpoint()} for {self.name}"
         revision, files = self._ask(ask, watch, lambda: watch(host))
         if not any(file.name in (CONFIG, ADAPTER_CONFIG) or file.name.casefold().endswith(".gguf") for file in files):
@@ -187,15 +188,17 @@ class HubRepository:
 
     def fetch_verified(
         self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
-    ) -> None:
-        """`fetch` for files that do not enter the store as they are, so that the store cannot verify them.
+    ) -> Path:
+        """Begin `staging` with files that do not enter the store as they are, and verify them. Returns their directory.
 
         Raises:
             CorruptModel: a file's digest differs from the hub's. It is deleted.
         """
+        staging.begin(revision)
         for file in self.fetch(revision, files, staging, watch):
             if file.sha256:
                 verify_download(staging.files / file.name, file.name, file.sha256, watch)
+        return staging.files
 
     def fetch_headers(
         self,

@@ -20,7 +20,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.config import plain_text
-from meshinfer.models.progress import CHUNK_BYTES, ProgressObserver
+from meshinfer.models.progress import ProgressObserver, read_chunks
 from meshinfer.models.sources.other_stores import lm_studio_folders
 from meshinfer.models.store import PartialModel
 from meshinfer.system.files import clone, link
@@ -82,7 +82,8 @@ def take_file(
             if _is_stored(path, name, staging, watch):
                 return
         require_free(staging.root, status.st_size, f"copying {path.name}")
-        _copy(path, half, watch)
+        with path.open("rb") as source, half.open("wb") as copy:
+            copy.writelines(read_chunks(source, f"copying {path.name}", status.st_size, watch))
     with suppress(OSError):  # some disks refuse it; an interrupted pull then copies the file again
         os.utime(half, ns=(status.st_atime_ns, status.st_mtime_ns))
     half.rename(target)
@@ -102,12 +103,3 @@ def _is_stored(path: Path, name: str, staging: PartialModel, watch: ProgressObse
     if stored is None or stored.stat().st_nlink > 1 or stored.stat().st_size != path.stat().st_size:
         return False
     return staging.reuse(name, sha256_of(path, watch))
-
-
-def _copy(path: Path, target: Path, watch: ProgressObserver) -> None:
-    done, total = 0, path.stat().st_size
-    with path.open("rb") as source, target.open("wb") as copy:
-        while chunk := source.read(CHUNK_BYTES):
-            copy.write(chunk)
-            done += len(chunk)
-            watch(f"copying {path.name}", done, total)

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import msgspec
 
+from meshinfer.models.disk import paths_like
+
 _MEDIA_TYPE = "application/vnd.ollama.image."
 _DIGEST = re.compile(r"sha256[:-]([0-9a-f]{64})")
 _MAX_MANIFEST_BYTES = 1024 * 1024
@@ -72,11 +74,7 @@ def ollama_models() -> Iterator[OllamaModel]:
 
 def models_in(root: Path) -> list[OllamaModel]:
     """The models in one store."""
-    try:
-        paths = sorted(root.glob("manifests/*/*/*/*"))
-    except OSError:
-        return []
-    return [model for path in paths if (model := read_manifest(path))]
+    return [model for path in paths_like(root, "manifests/*/*/*/*") if (model := read_manifest(path))]
 
 
 def read_manifest(path: Path) -> OllamaModel | None:

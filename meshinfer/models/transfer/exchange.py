@@ -32,6 +32,7 @@ from meshinfer.models.pieces import (
     Piece,
     PieceIndex,
     bits_of,
+    bytes_in,
     checksum_of,
     numbers_in,
     piece_buffer,
@@ -44,14 +45,7 @@ from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceFil
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import (
-    MODEL_PIECES,
-    ModelChunkRequest,
-    ModelInfo,
-    PiecesOffer,
-    PiecesRequest,
-    ShareRequest,
-)
+from meshinfer.wire.messages import MODEL_PIECES, ModelChunkRequest, ModelInfo, PiecesOffer, PiecesRequest, ShareRequest
 
 log = logging.getLogger(__name__)
 
@@ -213,19 +207,20 @@ class PieceExchange:
         part = await self._begin(info, offers, read_chunk, for_rank)
         checksum = await trio.to_thread.run_sync(_checksum, part)
         chosen, missing = await trio.to_thread.run_sync(_missing, part, choose)
-        total, tries = sum(piece.length for piece in chosen), 0
+        total, tries = bytes_in(chosen), 0
         if is_spare:
-            need = sum(piece.length for piece in missing)
-            require_free(part.root, SPARE_FACTOR * need, f"a second copy of layers of {info.card.model_id}")
+            require_free(
+                part.root, SPARE_FACTOR * bytes_in(missing), f"a second copy of layers of {info.card.model_id}"
+            )
         else:
-            await self._evict_to_fit(part, missing)
+            await trio.to_thread.run_sync(self._evict_to_fit, part, missing, "fetching")
         while missing:
-            left = sum(piece.length for piece in missing)
+            left = bytes_in(missing)
             report = partial(_report, progress, total - left, total)
             offers = [offer for offer in offers if offer.index_checksum == checksum]
             await self._fetch_pieces(part, missing, offers, read_chunk, report, is_spare=is_spare)
             missing = [piece for piece in missing if piece.number not in part.held]
-            tries = tries + 1 if sum(piece.length for piece in missing) == left else 0
+            tries = tries + 1 if bytes_in(missing) == left else 0
             if tries == TRIES:
                 raise PeerLost(
                     f"{format_bytes(left)} of {info.card.model_id} are missing or damaged here, and no node sends them",
@@ -246,16 +241,10 @@ class PieceExchange:
         """
         offers = await self._offers(request.info, lambda: [source])
         part = await self._begin(request.info, offers, read_chunk, request.ranks > 1)
-        needed = await trio.to_thread.run_sync(pieces_of_share, request, part.index)
-
-        def there(index: PieceIndex) -> list[Piece]:
-            held = numbers_in(offers[0].held, len(index.pieces))
-            return [piece for piece in needed if piece.number in held]
-
-        _, missing = await trio.to_thread.run_sync(_missing, part, there)
-        await self._evict_to_fit(part, missing)
+        held = await trio.to_thread.run_sync(lambda: numbers_in(offers[0].held, len(part.index.pieces)))
+        needed, missing = await trio.to_thread.run_sync(self._prepare_share, request, part, held, "fetching")
         if missing:
-            total = sum(piece.length for piece in needed)
+            total = bytes_in(needed)
             done = total - sum(piece.length for piece in needed if piece.number not in part.held)
             report = partial(_report, progress, done, total)
             await self._fetch_pieces(part, missing, offers, read_chunk, report)
@@ -270,10 +259,7 @@ class PieceExchange:
         """
         info, buffer = stored.info, piece_buffer()
         part = self.parts.begin(info, stored.index, for_rank=request.ranks > 1)
-        needed = pieces_of_share(request, part.index)
-        missing = part.missing([piece for piece in needed if piece.number in stored.held], ProgressObserver())
-        need = sum(piece.length for piece in missing)
-        self.parts.evict_to_fit(need, f"keeping layers of {info.card.model_id}", {*self._in_use(), info.card.digest})
+        needed, missing = self._prepare_share(request, part, stored.held, "keeping")
         with disk_errors(part.root):
             for piece in missing:
                 read_piece(stored, piece, buffer)
@@ -309,10 +295,18 @@ class PieceExchange:
             )
             await fetch_in_calls(part.info, part, pieces, read_chunk, report)
 
-    async def _evict_to_fit(self, part: ModelPart, missing: Sequence[Piece]) -> None:
-        need, card = sum(piece.length for piece in missing), part.info.card
-        what = f"fetching layers of {card.model_id}"
-        await trio.to_thread.run_sync(self.parts.evict_to_fit, need, what, {*self._in_use(), card.digest})
+    def _prepare_share(
+        self, request: ShareRequest, part: ModelPart, available: Collection[int], verb: str
+    ) -> tuple[Sequence[Piece], list[Piece]]:
+        """The pieces of a share, and the `available` ones among them that are missing here. Makes room for those. Blocks."""
+        needed = pieces_of_share(request, part.index)
+        missing = part.missing([piece for piece in needed if piece.number in available], ProgressObserver())
+        self._evict_to_fit(part, missing, verb)
+        return needed, missing
+
+    def _evict_to_fit(self, part: ModelPart, missing: Sequence[Piece], verb: str) -> None:
+        card = part.info.card
+        self.parts.evict_to_fit(bytes_in(missing), f"{verb} layers of {card.model_id}", {*self._in_use(), card.digest})
 
     async def _offers(self, info: ModelInfo, holders: Callable[[], Collection[NodeId]]) -> list[Holder]:
         """Channels to the nodes that have pieces of the model. Waits a while for nodes that are silent or indexing it.

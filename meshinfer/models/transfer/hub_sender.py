@@ -15,7 +15,7 @@ from contextlib import closing
 from meshinfer.base.errors import CorruptModel, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.models.parts import ModelPart
-from meshinfer.models.pieces import Piece
+from meshinfer.models.pieces import Piece, bytes_in
 from meshinfer.models.transfer.piece_queue import PieceQueue
 
 MEASURE_SECONDS = 5.0
@@ -50,7 +50,7 @@ class HubSender:
     ) -> None:
         self._sources, self._part, self._pieces, self._queue = sources, part, pieces, queue
         self._is_urgent, self._clock = is_urgent, clock
-        self._total_bytes = sum(piece.length for piece in pieces)
+        self._total_bytes = bytes_in(pieces)
         self._measured_since = clock(), 0
         self._rate_to_beat = 0.0
         self._not_before, self._back_off = 0.0, BACK_OFF_SECONDS
@@ -95,7 +95,7 @@ class HubSender:
         runs = sorted(hub_pieces.contiguous_runs(self._pieces), key=lambda run: -position[run[0].number])
         if not runs:
             return
-        longest = max(sum(piece.length for piece in run) for run in runs)
+        longest = max(bytes_in(run) for run in runs)
         held = self._part.held
         missing_bytes = sum(piece.length for piece in self._pieces if piece.number not in held)
         if shutil.disk_usage(self._part.root).free < missing_bytes + longest:

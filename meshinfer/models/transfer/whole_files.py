@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from sys import exc_info
 
 import trio
 
@@ -88,7 +87,8 @@ async def fetch_from_peer(
         promised = {file.name: file.sha256 for file in info.files}
         return store.publish(staging, promised, describe_and_compare, cancellable_watch, as_listed=True, copy_of=info)
 
-    async with _making(store, model_id, cancellable_watch) as made:
+    with ExitStack() as lock:
+        made = await trio.to_thread.run_sync(lock.enter_context, store.making(model_id, cancellable_watch))
         held = store.info(model_id)
         staging = replace(made, replaces=held is not None)
         if held and not replaces:
@@ -164,20 +164,6 @@ def cancellable(watch: ProgressObserver) -> ProgressObserver:
         return watch.should_stop()
 
     return ProgressObserver(watch.progress, should_stop)
-
-
-@asynccontextmanager
-async def _making(store: ModelStore, model_id: ModelId, watch: ProgressObserver) -> AsyncGenerator[PartialModel]:
-    """`store.making` for async callers: waits for the lock in a thread."""
-    making = store.making(model_id, watch)
-    staging = await trio.to_thread.run_sync(making.__enter__)
-    try:
-        yield staging
-    except BaseException:
-        making.__exit__(*exc_info())  # raises the same error, or one with advice for the user
-        raise
-    else:
-        making.__exit__(None, None, None)
 
 
 def _take_files(files: Sequence[ModelFile], part: ModelPart, target: Path) -> None:

@@ -130,11 +130,8 @@ class ModelCards:
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
         model_id = decode(ModelInfoRequest, payload).model_id
-        local = max(filter(None, (self._local(model_id), self._local_part(model_id))), key=_pulled_at, default=None)
+        stored = filter(None, (self._local(model_id), self._local_part(model_id)))
+        local = max(stored, key=lambda info: info.pulled_at_ms, default=None)
         if local is None:
             raise UnknownModel(f"this node does not hold {model_id[:128]!r}")
         return encode(local)
-
-
-def _pulled_at(info: ModelInfo) -> int:
-    return info.pulled_at_ms

@@ -20,7 +20,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
 from meshinfer.models.formats.filenames import PIECES
-from meshinfer.models.formats.own_code import is_code
+from meshinfer.models.manifest import has_code
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -42,13 +42,22 @@ log = logging.getLogger(__name__)
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
 
-async def _with_progress(work: Callable[[ProgressObserver], None], progress: Callable[[int, int], None]) -> None:
-    """Run `work` in a thread, where it reports its progress and can be cancelled."""
+def _observer(progress: Callable[[Progress], None]) -> ProgressObserver:
+    """An observer that calls `progress` in the event loop, also from the worker threads that verify and describe files."""
 
     def report(moment: Progress) -> None:
-        trio.from_thread.run_sync(progress, moment.done_bytes, moment.total_bytes)
+        if trio.lowlevel.in_trio_task():
+            progress(moment)
+        else:
+            trio.from_thread.run_sync(progress, moment)
 
-    await trio.to_thread.run_sync(work, cancellable(ProgressObserver(report)))
+    return ProgressObserver(report)
+
+
+async def _with_progress(work: Callable[[ProgressObserver], None], progress: Callable[[int, int], None]) -> None:
+    """Run `work` in a thread, where it reports its progress and can be cancelled."""
+    watch = _observer(lambda moment: progress(moment.done_bytes, moment.total_bytes))
+    await trio.to_thread.run_sync(work, cancellable(watch))
 
 
 def _layers(start: int, end: int, layer_count: int, rank: int = 0, ranks: int = 1) -> ChoosePieces:
@@ -150,12 +159,8 @@ class ModelFiles:
             path = await self.path(model_id, progress)
             await _with_progress(partial(self._store.verify_pieces, model_id, choose), progress)
             return path
-        info = await self._cards.get(model_id)
-        if info.card.digest != digest:
-            raise Refused(
-                f"{model_id} is another version now than when it was placed", do="try again: it is then placed again"
-            )
-        if any(is_code(file.name) for file in info.files):
+        info = await self._placed_version(placement)
+        if has_code(info):
             if held is not None:
                 raise Refused(
                     f"this node has an older version of {model_id}", do=f"`meshinfer models pull {model_id}` there"
@@ -177,9 +182,7 @@ class ModelFiles:
 
     async def copy_layers(self, placement: Placement, start: int, end: int) -> None:
         """Fetch the files of layers that another node runs, slowly. Raises as `path` does."""
-        info = await self._cards.get(placement.model_id)
-        if info.card.digest != placement.model_digest:
-            raise Refused(f"{placement.model_id} is another version now than when it was placed")
+        info = await self._placed_version(placement)
         with self._shown(placement.model_id, start, end) as note:
             await self._fetch_pieces(info, _layers(start, end, placement.layer_count), note, is_spare=True)
 
@@ -221,6 +224,13 @@ class ModelFiles:
             is_only_here = self._holders(info)() == [self._node_id]
             return await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
 
+    async def _placed_version(self, placement: Placement) -> ModelInfo:
+        info = await self._cards.get(placement.model_id)
+        if info.card.digest != placement.model_digest:
+            what = f"another version of {placement.model_id} has been pulled since it was placed"
+            raise Refused(what, do="try again: it is then placed again")
+        return info
+
     def _require_exchange(self) -> PieceExchange:
         if self._exchange is None:
             raise Refused("this node stores no parts of models")
@@ -243,12 +253,6 @@ class ModelFiles:
         info = await self._cards.get(model_id)
         log.info("fetching %s from a peer", model_id)
 
-        def shown(moment: Progress) -> None:
-            if trio.lowlevel.in_trio_task():
-                progress(moment)
-            else:  # called from the worker threads that verify and describe files
-                trio.from_thread.run_sync(progress, moment)
-
         def copying(done_bytes: int, total_bytes: int) -> None:
             progress(Progress(f"copying {model_id} from other nodes", done_bytes, total_bytes))
 
@@ -258,7 +262,7 @@ class ModelFiles:
             except NotShared as error:
                 log.warning("%s: copying its files in control messages", error)
                 part = None
-            reader, watch = self._reader(info), ProgressObserver(progress=shown)
+            reader, watch = self._reader(info), _observer(progress)
             await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces)
         if part is not None and self._exchange is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)

@@ -5,7 +5,6 @@ This node asks the hub itself. If that fails, it asks other nodes: perhaps only 
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, Unknow
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.models.progress import ProgressObserver, remembered_rate
+from meshinfer.models.transfer.whole_files import cancellable
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
@@ -81,10 +81,8 @@ class HubModels:
 
     async def _get(self, model_id: ModelId, others: list[NodeId], fresh_seconds: float | None = None) -> FoundOnHub:
         async with self._asking.hold(model_id):
-            known = self._found.get(model_id)
-            if known and trio.current_time() < known.asked_at + (
-                FRESH_SECONDS if fresh_seconds is None else fresh_seconds
-            ):
+            known, seconds = self._found.get(model_id), FRESH_SECONDS if fresh_seconds is None else fresh_seconds
+            if known and trio.current_time() < known.asked_at + seconds:
                 return known
             found = await self._first_answer(model_id, [self._node_id, *others])
             self._found[model_id] = found
@@ -130,18 +128,13 @@ class HubModels:
             request = encode(ModelInfoRequest(model_id))
             return decode(HubModel, await self._call(node, HUB_MODEL, request, ANSWER_SECONDS))
         known = self._found.get(model_id)
-        stopped = threading.Event()
 
         def describe() -> HubModel:
-            watch = ProgressObserver(should_stop=stopped.is_set)
-            model = self._describe(model_id, watch, known.model if known else None)
+            model = self._describe(model_id, cancellable(ProgressObserver()), known.model if known else None)
             rate = remembered_rate(self._store)
             return replace(model, download=replace(model.download, bytes_per_second=rate))
 
-        try:
-            return await trio.to_thread.run_sync(describe, abandon_on_cancel=True, limiter=self._descriptions)
-        finally:
-            stopped.set()
+        return await trio.to_thread.run_sync(describe, abandon_on_cancel=True, limiter=self._descriptions)
 
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer

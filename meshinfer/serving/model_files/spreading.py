@@ -22,7 +22,7 @@ import trio
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
-from meshinfer.models.formats.own_code import is_code
+from meshinfer.models.manifest import has_code
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull_process import stage_in_process
 from meshinfer.models.sources.other_stores import find_model
@@ -220,7 +220,7 @@ class Spreading:
             return None
         if missing_layers(self._this_node.mesh.topology().nodes, info.card):
             return None
-        if any(is_code(file.name) for file in info.files):
+        if has_code(info):
             raise BadInput(f"{model_id} brings its own code", do="pull it on each node, without --spread")
         return info
 
