@@ -106,7 +106,7 @@ def catalogue(store: ModelStore) -> tuple[CatalogueEntry, ...]:
         if known.model_id not in held
     ]
     interrupted = [
-        CatalogueEntry(model_id, "", held=False, size_bytes=0, about="half pulled", partial_bytes=partial_bytes)
+        CatalogueEntry(model_id, "", held=False, size_bytes=0, about="partly pulled", partial_bytes=partial_bytes)
         for model_id, partial_bytes in partial.items()
         if model_id not in held
     ]

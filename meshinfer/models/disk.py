@@ -96,7 +96,7 @@ def disk_errors(directory: Path) -> Generator[None]:
             ) from error
         if error.errno in _GONE:
             raise Refused(
-                f"the disk of {directory} does not answer ({error.strerror})", do="connect it, and try again"
+                f"the disk of {directory} does not respond ({error.strerror})", do="connect it, and try again"
             ) from error
         raise
 
@@ -149,8 +149,8 @@ class ModelsDirectory:
         """
         if self.is_missing():
             assert self._home is not None
-            anew = f"delete {self._home / _NOTE}" if self._is_noted() else "create the directory"
-            raise Refused(self._what(), do=f"connect its disk; to begin an empty store in this place, {anew}")
+            remedy = f"delete {self._home / _NOTE}" if self._is_noted() else "create the directory"
+            raise Refused(self._what(), do=f"connect its disk; to begin an empty store in this place, {remedy}")
 
     def create(self) -> None:
         """Create the directory for its first use. Raises as `require`."""

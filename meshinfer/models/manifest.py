@@ -34,7 +34,7 @@ class Provenance:
     origin: str = ""
     """An absolute path, or a repository of the hub."""
     state: str = ""
-    """The result of `ChangingSource.look`."""
+    """The result of `ChangingSource.fingerprint`."""
     base: str = ""
     """The base model of an adapter, if the user named it."""
 

@@ -216,13 +216,13 @@ class ModelPart:
             return
         require_free(target.parent, sum(file.lengths), f"storing all of {self.info.card.model_id}")
         buffer = piece_buffer()
-        half = target.with_name(f"{target.name}.half")
-        with half.open("w+b") as opened:
+        unfinished = target.with_name(f"{target.name}.half")
+        with unfinished.open("w+b") as opened:
             for piece in self.index.pieces:
                 if piece.file == name:
                     read_piece(self, piece, buffer)
                     write_range(opened.fileno(), piece.offset, buffer[: piece.length], piece.divided)
-        half.rename(target)
+        unfinished.rename(target)
 
     def list_ranges(self) -> None:
         """Write the list of ranges that the engine may read. The list need not survive a crash: it is renewed before anything is loaded."""

@@ -131,7 +131,7 @@ class _Pull:
                 model_id, origin, wheel, no_base if is_base else find_base, prefers_cache=not self.look_again
             )
             try:
-                state = source.look(self.watch, held) if isinstance(source, ChangingSource) else ""
+                state = source.fingerprint(self.watch, held) if isinstance(source, ChangingSource) else ""
             except (MeshinferError, PermissionError) as error:
                 is_unreachable = isinstance(error, PeerLost | UnknownModel | PermissionError) or not is_path(origin)
                 if held and is_unreachable and not isinstance(error, Stopped):
@@ -163,7 +163,7 @@ class _Pull:
         if not is_intact:
             raise CorruptModel(
                 f"{model_id} is damaged and cannot be repaired: {why}",
-                do=f"pull it again when its source is there, or `meshinfer models rm {model_id}` and pull it anew",
+                do=f"pull it again when its source is there, or `meshinfer models rm {model_id}` and pull it again",
             )
         if self.trust_code:
             self.store.trust_code(model_id)

@@ -120,14 +120,14 @@ def main(root: Path, what: str, *stage: str) -> None:
         nonlocal shown, next_at
         if moment.what != shown or time.monotonic() >= next_at:
             shown, next_at = moment.what, time.monotonic() + LINE_SECONDS
-            _say({"what": moment.what, "done_bytes": moment.done_bytes, "total_bytes": moment.total_bytes})
+            _print_message({"what": moment.what, "done_bytes": moment.done_bytes, "total_bytes": moment.total_bytes})
 
     try:
         model_id = _pull(root, what, stage, ProgressObserver(show, stopping.is_set))
     except MeshinferError as error:
         print(error_line(error), flush=True)  # noqa: T201 - the job's result
     else:
-        _say({"complete": model_id})
+        _print_message({"complete": model_id})
 
 
 def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver) -> ModelId:
@@ -147,7 +147,7 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
         should_stop=watch.should_stop,
         local=False,
         look_again=_AS_IT_IS not in stage,
-        tell=lambda note: _say({"note": note}),
+        tell=lambda note: _print_message({"note": note}),
     )
     return found.card.model_id
 
@@ -157,7 +157,7 @@ def _watch_stdin(stopping: threading.Event) -> None:
     stopping.set()
 
 
-def _say(message: dict[str, Any]) -> None:
+def _print_message(message: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(message) + "\n")
     sys.stdout.flush()
 

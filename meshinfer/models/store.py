@@ -410,18 +410,18 @@ class ModelStore:
         return info
 
     def pull_time_ms(self, model_id: ModelId) -> int:
-        """The time of a pull, as a hybrid logical clock: later than every version that this node has heard of."""
+        """The time of a pull, as a hybrid logical clock: later than every version that this node has seen."""
         held = self.info(model_id)
-        return max(_wall_clock_ms(), self._latest_heard_ms() + 1, held.pulled_at_ms + 1 if held else 0)
+        return max(_wall_clock_ms(), self._latest_observed_ms() + 1, held.pulled_at_ms + 1 if held else 0)
 
-    def hear_of_pull(self, pulled_at_ms: int) -> None:
+    def observe_pull_time(self, pulled_at_ms: int) -> None:
         """Record the time of another node's pull if its clock is ahead, so that later pulls here count as later."""
-        if pulled_at_ms > _wall_clock_ms() and pulled_at_ms > self._latest_heard_ms():
+        if pulled_at_ms > _wall_clock_ms() and pulled_at_ms > self._latest_observed_ms():
             with suppress(OSError, Refused):
                 self.directory.create()
                 write_atomically(self.root / _LATEST_PULL, str(min(pulled_at_ms, 2**52)).encode())
 
-    def _latest_heard_ms(self) -> int:
+    def _latest_observed_ms(self) -> int:
         try:
             return int((self.root / _LATEST_PULL).read_bytes())
         except (OSError, ValueError):

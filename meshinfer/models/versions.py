@@ -36,7 +36,7 @@ def announced_versions(store: ModelStore, parts: PartStore) -> tuple[ModelVersio
 
 def hear_of_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
     """Make the next pull into `store` later than all that `nodes` announce. Blocks."""
-    store.hear_of_pull(max((each.pulled_at_ms for node in nodes for each in node.versions), default=0))
+    store.observe_pull_time(max((each.pulled_at_ms for node in nodes for each in node.versions), default=0))
 
 
 def versions_in(nodes: Iterable[NodeCard], model_id: ModelId) -> dict[NodeId, ModelVersion]:

@@ -166,7 +166,7 @@ def _refuse_conflicts(
 
 def _conflict(where: str, first: str, second: str) -> BadInput:
     return BadInput(
-        f"{where} has different weights for the same tensors in {first} and {second}, and no index that tells which "
+        f"{where} has different weights for the same tensors in {first} and {second}, and no index that specifies which "
         "belong to the model",
         expected="one set of weights",
         do="remove the files that do not belong to it",

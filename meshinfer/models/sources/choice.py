@@ -52,8 +52,8 @@ class Source(Protocol):
 class ChangingSource(Source, Protocol):
     """A source whose model can change between two pulls."""
 
-    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
-        """A fingerprint that changes when the model does. Fast; raises the same errors as `fill`.
+    def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
+        """A value that changes when the model does. Fast; raises the same errors as `fill`.
 
         `held` is the version that is stored.
         """

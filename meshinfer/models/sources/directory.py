@@ -78,7 +78,7 @@ class DirectorySource:
     """Absolute."""
     find_base: FindBase = field(default=no_base, compare=False, repr=False)
 
-    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+    def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`."""
         del watch, held
         base = self._base()

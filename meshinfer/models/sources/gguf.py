@@ -33,7 +33,7 @@ class GgufSource:
     file: Path
     """Absolute."""
 
-    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+    def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`."""
         del watch, held
         self._require_file()
@@ -83,9 +83,9 @@ def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, 
     for left in staging.scratch.glob("converted-*"):
         shutil.rmtree(left, ignore_errors=True)
     # With a new name each time, because the converter of a killed pull may still write to the old directory.
-    half = Path(tempfile.mkdtemp(prefix="converted-", dir=staging.scratch))
+    unfinished = Path(tempfile.mkdtemp(prefix="converted-", dir=staging.scratch))
     with suppress(OSError):  # a disk without modes
-        half.chmod(0o755)
-    convert_gguf(file, half, watch, take_source=take_source)
+        unfinished.chmod(0o755)
+    convert_gguf(file, unfinished, watch, take_source=take_source)
     staging.files.rmdir()
-    half.rename(staging.files)
+    unfinished.rename(staging.files)

@@ -138,7 +138,7 @@ def asked_pause(headers: Mapping[str, str], otherwise: float) -> float:
 
 
 def busy_reason(status: int) -> str:
-    return "its rate limit is reached" if status == 429 else f"it answers {status}"
+    return "its rate limit is reached" if status == 429 else f"it returns HTTP {status}"
 
 
 def without_login(url: str) -> str:
@@ -184,7 +184,7 @@ def _refuse_page(response: httpx.Response, name: str) -> None:
 def web_page(host: str, name: str) -> PeerLost:
     """The error for a web page that arrives instead of the requested file: a login page, or a refusal of a proxy."""
     return PeerLost(
-        f"a web page came from {host} instead of {name}, perhaps the login page of this network or of a proxy",
+        f"{host} sent a web page instead of {name}, perhaps the login page of this network or of a proxy",
         do=f"open https://{host} in a browser to see it, then pull again",
     )
 

@@ -74,7 +74,7 @@ class HubSource:
     """The directory in the hub's cache that is taken instead of the hub's files."""
     _files: tuple[HubFile, ...] = field(default=(), init=False, compare=False, repr=False)
 
-    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+    def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`. A new revision with the same files of the model is no change."""
         repository = HubRepository(self.repository)
         if self.prefers_cache:
@@ -115,7 +115,7 @@ class HubSource:
             PeerLost: the hub cannot be reached, and its cache does not contain the model.
         """
         if not (self._revision or self._cached):
-            self.look(watch, None)
+            self.fingerprint(watch, None)
         if self._cached:
             return self._from_cache(self._cached, staging, watch)
         repository, revision, listed = HubRepository(self.repository), self._revision, self._listed
@@ -185,9 +185,9 @@ class HubSource:
                 check_model(directory, trusts_code=True)
         except (LocalEntryNotFoundError, BadInput):
             raise lost from None
-        except CorruptModel as half:
+        except CorruptModel as error:
             raise PeerLost(
-                f"{lost.what}; the hub's cache on this machine has only a part: {half.what}", do=lost.do or ELSEWHERE
+                f"{lost.what}; the hub's cache on this machine has only a part: {error.what}", do=lost.do or ELSEWHERE
             ) from None
         return directory
 

@@ -23,7 +23,7 @@ from meshinfer.models.sources.hub_address import hf_command
 
 ELSEWHERE = "pull from a directory, or from another node of the mesh while `meshinfer up` runs here"
 _TOKEN_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN")
-_ANSWER_CHARACTERS = 200
+_MAX_DETAIL_CHARACTERS = 200
 
 
 @contextmanager
@@ -61,31 +61,30 @@ def hub_answers(repository: str) -> Generator[None]:
         raise web_page(_host(), "the hub's list of files") from error
     except Exception as error:
         raise PeerLost(
-            f"{endpoint()} does not answer as the hub does for {repository} ({type(error).__name__}: "
-            f"{one_line(error)})",
+            f"{endpoint()} does not respond like the hub for {repository} ({type(error).__name__}: {one_line(error)})",
             do=f"check HF_ENDPOINT, or {ELSEWHERE}",
         ) from error
 
 
 def refused(status: int, headers: Mapping[str, str], repository: str, text: str = "") -> MeshinferError:
     """The error for a response with an error status. `text` is its body, if that is a sentence."""
-    code, said = headers.get("X-Error-Code", ""), _said(headers)
+    code, detail = headers.get("X-Error-Code", ""), _detail(headers)
     has_token = bool(get_token())
-    if status == 403 and not (code or said):  # the hub gives its reasons in headers
+    if status == 403 and not (code or detail):  # the hub gives its reasons in headers
         return BadInput(
             f"{repository} is not allowed here{f' ({text})' if text else ''}: a proxy or mirror refuses it, not the hub",
-            do=f"ask those who run it, or {ELSEWHERE}",
+            do=f"ask its administrators, or {ELSEWHERE}",
         )
     if code == "GatedRepo":
         return BadInput(
-            f"{repository} is gated: its owners want to know who downloads it",
+            f"{repository} is gated: access needs an account that has accepted its terms",
             do=f"accept the terms at {endpoint()}/{repository}, then "
             + ("pull again; the token needs the right to read gated repositories" if has_token else _LOG_IN),
         )
     if status == 401 and has_token and code != "RepoNotFound":
         # The hub then refuses public repositories too.
         return BadInput(
-            f"the hub refuses the token of {_token_place()}: it is wrong or expired{said}", do=_other_token()
+            f"the hub refuses the token of {_token_place()}: it is wrong or expired{detail}", do=_other_token()
         )
     if status in (401, 404) and code != "EntryNotFound":
         return UnknownModel(
@@ -94,24 +93,26 @@ def refused(status: int, headers: Mapping[str, str], repository: str, text: str 
         )
     if status == 402:
         return BadInput(
-            f"the hub wants a payment for {repository}: a quota of the account is used up{said}",
+            f"the hub requires payment for {repository}: the account's quota is used up{detail}",
             do=f"see {endpoint()}/settings/billing, or {ELSEWHERE}",
         )
     if status == 403:
-        return BadInput(f"the hub forbids downloading {repository}{said}", do=f"{_other_token()}, or {ELSEWHERE}")
+        return BadInput(f"the hub forbids downloading {repository}{detail}", do=f"{_other_token()}, or {ELSEWHERE}")
     if status == 407:
         return BadInput(
-            "the proxy wants a name and a password", do="set HTTPS_PROXY=http://NAME:PASSWORD@HOST:PORT and pull again"
+            "the proxy requires a user name and a password",
+            do="set HTTPS_PROXY=http://NAME:PASSWORD@HOST:PORT and pull again",
         )
     if status in BUSY:
         seconds = asked_pause(headers, 0.0)
         hint = "" if has_token or status != 429 else "; with HF_TOKEN the limit is higher"
         return PeerLost(
-            f"{_host()} does not answer for {repository}: {busy_reason(status)}",
+            f"{_host()} is unavailable for {repository}: {busy_reason(status)}",
             do=f"pull again {f'in {seconds:.0f} s' if seconds else 'later'} to continue from here{hint}",
         )
     return PeerLost(
-        f"{_host()} answers {status} for {repository}{said}", do=f"check HF_ENDPOINT, try again later, or {ELSEWHERE}"
+        f"{_host()} returns HTTP {status} for {repository}{detail}",
+        do=f"check HF_ENDPOINT, try again later, or {ELSEWHERE}",
     )
 
 
@@ -135,11 +136,11 @@ def _short_text(response: Any) -> str:
         text = " ".join(response.text.split()).rstrip(".")
     except RuntimeError:  # it was not read
         return ""
-    return text if text.isprintable() and len(text) <= _ANSWER_CHARACTERS and text[:1] not in {"<", "{"} else ""
+    return text if text.isprintable() and len(text) <= _MAX_DETAIL_CHARACTERS and text[:1] not in {"<", "{"} else ""
 
 
-def _said(headers: Mapping[str, str]) -> str:
-    text = " ".join(headers.get("X-Error-Message", "").split())[:_ANSWER_CHARACTERS].rstrip(".")
+def _detail(headers: Mapping[str, str]) -> str:
+    text = " ".join(headers.get("X-Error-Message", "").split())[:_MAX_DETAIL_CHARACTERS].rstrip(".")
     return f" ({text})" if text else ""
 
 

@@ -94,7 +94,7 @@ class HubPieces:
         headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
         with hub_errors(self._repository), self._client.stream("GET", url, headers=headers) as response:
             if response.status_code != HTTPStatus.PARTIAL_CONTENT:
-                raise PeerLost(f"the hub answers {response.status_code} for a range of {file}")
+                raise PeerLost(f"the hub returns HTTP {response.status_code} for a range of {file}")
             for block in response.iter_raw():
                 if response.num_bytes_downloaded > end - begin:
                     raise PeerLost(f"the hub sends more than the requested range of {file}")

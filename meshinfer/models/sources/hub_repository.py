@@ -78,7 +78,7 @@ class HubFile:
 
 
 @dataclass(slots=True)
-class _Tally:
+class _SharedProgress:
     """The progress of all requests of one pull, which run in several threads."""
 
     stopping: threading.Event = field(default_factory=threading.Event)
@@ -97,7 +97,7 @@ class _Tally:
         if self.stopping.is_set():
             raise Stopped(f"stopped while downloading {name}")
 
-    def tell(self, reason: str) -> None:
+    def set_pause(self, reason: str) -> None:
         self.pause = reason
 
 
@@ -136,7 +136,7 @@ class HubRepository:
             )
         return revision, files
 
-    def _ask(self, request: Callable[[], _T], tell: Callable[[str], None], look: Callable[[], None]) -> _T:
+    def _ask(self, request: Callable[[], _T], on_pause: Callable[[str], None], poll: Callable[[], None]) -> _T:
         """Call the hub's library, and retry while the hub is busy."""
         tries = 0
         while True:
@@ -148,8 +148,8 @@ class HubRepository:
                     seconds = asked_pause(error.response.headers, 2.0**tries)
                     if status not in BUSY or tries == TRIES or seconds > MAX_PAUSE_SECONDS:
                         raise
-            tell(f"waiting {seconds:.0f} s for {endpoint()}: {busy_reason(status)}")
-            pause(seconds, look)
+            on_pause(f"waiting {seconds:.0f} s for {endpoint()}: {busy_reason(status)}")
+            pause(seconds, poll)
 
     def fetch(
         self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
@@ -161,28 +161,35 @@ class HubRepository:
             if not staging.reuse(file.name, file.sha256) and (path := self._cached(file, revision, watch)):
                 take_file(path, file.name, staging, watch)
         wanted = [file for file in wanted if not _is_complete(staging.files / file.name, file)]
-        halves = {file.name: staging.scratch / f"{file.name}.part" for file in wanted}
+        partial_files = {file.name: staging.scratch / f"{file.name}.part" for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
-        have = sum(half.stat().st_size for half in halves.values() if half.is_file())
+        have = sum(unfinished.stat().st_size for unfinished in partial_files.values() if unfinished.is_file())
         require_free(staging.root, total - have, f"downloading {self.name}")
-        tally = _Tally()
+        progress = _SharedProgress()
 
         def show(done: int) -> None:
             what = f"downloading {self.name}, {done} of {len(wanted)} files"
-            watch(tally.pause or what, sum(tally.done_by_name.copy().values()), total)
+            watch(progress.pause or what, sum(progress.done_by_name.copy().values()), total)
 
         with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
-                url, half = hf_hub_url(self.name, file.name, revision=revision), halves[file.name]
-                half.parent.mkdir(exist_ok=True)
-                download(client, url, half, file.size_bytes, lambda done: tally.count(file.name, done), tally.tell)
-                tally.count(file.name, half.stat().st_size)
+                url, unfinished = hf_hub_url(self.name, file.name, revision=revision), partial_files[file.name]
+                unfinished.parent.mkdir(exist_ok=True)
+                download(
+                    client,
+                    url,
+                    unfinished,
+                    file.size_bytes,
+                    lambda done: progress.count(file.name, done),
+                    progress.set_pause,
+                )
+                progress.count(file.name, unfinished.stat().st_size)
                 (staging.files / file.name).parent.mkdir(exist_ok=True)
-                half.rename(staging.files / file.name)
+                unfinished.rename(staging.files / file.name)
 
             began = time.monotonic()
-            _in_parallel(fetch, wanted, tally, show)
+            _in_parallel(fetch, wanted, progress, show)
             self.last_transfer = MeasuredDownload(total - have, time.monotonic() - began)
         return files
 
@@ -213,29 +220,29 @@ class HubRepository:
 
         `missing_bytes` returns how many more bytes of a header are needed, from the beginning of the file and its size.
         """
-        tally, what = _Tally(), f"reading the headers of {self.name}"
+        progress, what = _SharedProgress(), f"reading the headers of {self.name}"
         with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
                 url, path = hf_hub_url(self.name, file.name, revision=revision), directory / file.name
                 size = file.size_bytes
                 if size is None:
-                    raise PeerLost(f"{endpoint()} does not say how large {file.name} of {self.name} is", do=ELSEWHERE)
+                    raise PeerLost(f"{endpoint()} does not report the size of {file.name} of {self.name}", do=ELSEWHERE)
 
                 path.parent.mkdir(parents=True, exist_ok=True)
                 end, more = 0, _HEADER_BYTES
                 while more > 0:
                     end = min(end + more, size)
-                    look = partial(tally.count, file.name)
-                    download(client, url, path, end, look, tally.tell, only_beginning=True)
+                    poll = partial(progress.count, file.name)
+                    download(client, url, path, end, poll, progress.set_pause, only_beginning=True)
                     more = missing_bytes(path, size)
                 os.truncate(path, size)
 
-            _in_parallel(fetch, files, tally, lambda done: watch(tally.pause or what, done, len(files)))
+            _in_parallel(fetch, files, progress, lambda done: watch(progress.pause or what, done, len(files)))
 
     def measure(self, revision: str, files: Sequence[HubFile], watch: ProgressObserver) -> list[HubFile]:
         """`files` with their sizes and digests. Many mirrors do not list these, so they are asked for each file."""
-        tally, what = _Tally(), f"asking {endpoint()} for sizes"
+        progress, what = _SharedProgress(), f"asking {endpoint()} for sizes"
 
         def measure(file: HubFile) -> HubFile:
             if file.size_bytes is not None and file.etag:
@@ -247,9 +254,9 @@ class HubRepository:
                 size_bytes = found.size if file.size_bytes is None else file.size_bytes
                 return replace(file, size_bytes=size_bytes, etag=file.etag or found.etag or "")
 
-            return self._ask(ask, tally.tell, lambda: tally.count(file.name, 0))
+            return self._ask(ask, progress.set_pause, lambda: progress.count(file.name, 0))
 
-        return _in_parallel(measure, files, tally, lambda _: watch(tally.pause or what))
+        return _in_parallel(measure, files, progress, lambda _: watch(progress.pause or what))
 
     def _cached(self, file: HubFile, revision: str, watch: ProgressObserver) -> Path | None:
         """The file in the hub's cache, unless it is missing or damaged there."""
@@ -278,9 +285,9 @@ def _is_complete(path: Path, file: HubFile) -> bool:
 
 
 def _in_parallel(
-    job: Callable[[_In], _T], items: Sequence[_In], tally: _Tally, look: Callable[[int], None]
+    job: Callable[[_In], _T], items: Sequence[_In], progress: _SharedProgress, poll: Callable[[int], None]
 ) -> list[_T]:
-    """The results of `job` for all `items`. `look` is called several times a second with the number of finished ones.
+    """The results of `job` for all `items`. `poll` is called several times a second with the number of finished ones.
 
     The threads are daemons, because one that waits for a silent server cannot be ended, and nobody should wait for it.
     """
@@ -308,10 +315,10 @@ def _in_parallel(
                 if isinstance(result, BaseException):
                     raise result
                 results[result[0]] = result[1]
-            look(len(results))
+            poll(len(results))
     finally:
         todo.clear()
-        tally.stopping.set()  # running jobs end at their next progress callback
+        progress.stopping.set()  # running jobs end at their next progress callback
         for thread in threads:
             thread.join(_POLL_SECONDS)
     return [results[index] for index in range(len(items))]

@@ -64,9 +64,9 @@ def _begin(
     staging.begin(f"{SOURCE}{repository.name}@{revision}")
     with headers_of(repository, revision, listed, watch) as (headers, card, files):
         if any(is_code(file.name) for file in files):
-            raise BadInput(f"{repository.name} brings its own code", do="pull it without --spread")
+            raise BadInput(f"{repository.name} needs its own code", do="pull it without --spread")
         if unknown := [file.name for file in files if is_weights(file.name) and not file.sha256]:
-            raise Refused(f"{endpoint()} does not tell the digest of {unknown[0]}", do="pull it without --spread")
+            raise Refused(f"{endpoint()} does not report the digest of {unknown[0]}", do="pull it without --spread")
         uses = read_uses(headers)
         repository.fetch(revision, [file for file in files if not is_weights(file.name)], staging, watch)
         if not (staging.files / TOKENIZER).exists():  # it was made from other files

@@ -67,26 +67,26 @@ def take_file(
     Raises:
         NoRoom: the disk has too little space for a copy.
     """
-    target, half = staging.files / name, staging.scratch / f"{Path(name).name}.half"
+    target, unfinished = staging.files / name, staging.scratch / f"{Path(name).name}.half"
     target.parent.mkdir(exist_ok=True)
     status = path.stat()
     with suppress(FileNotFoundError):
         if (target.stat().st_size, target.stat().st_mtime_ns) == (status.st_size, status.st_mtime_ns):
             return
-    for old in (target, half):
+    for old in (target, unfinished):
         old.unlink(missing_ok=True)
-    if not clone(path, half):
+    if not clone(path, unfinished):
         if name.endswith(_WEIGHTS):
             if (is_immutable or _is_download(path)) and link(path.resolve(), target):
                 return
             if _is_stored(path, name, staging, watch):
                 return
         require_free(staging.root, status.st_size, f"copying {path.name}")
-        with path.open("rb") as source, half.open("wb") as copy:
+        with path.open("rb") as source, unfinished.open("wb") as copy:
             copy.writelines(read_chunks(source, f"copying {path.name}", status.st_size, watch))
     with suppress(OSError):  # some disks refuse it; an interrupted pull then copies the file again
-        os.utime(half, ns=(status.st_atime_ns, status.st_mtime_ns))
-    half.rename(target)
+        os.utime(unfinished, ns=(status.st_atime_ns, status.st_mtime_ns))
+    unfinished.rename(target)
 
 
 def make_plain(file: Path) -> None:

@@ -34,7 +34,7 @@ class OllamaSource:
     model_id: ModelId
     model: OllamaModel
 
-    def look(self, watch: ProgressObserver, held: Manifest | None) -> str:
+    def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`."""
         del watch, held
         return state_of(layer.blob for layer in self.model.layers if layer.kind in _APPLIED and layer.blob.exists()) + (

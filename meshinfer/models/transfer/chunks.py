@@ -92,7 +92,7 @@ def with_retries(read_chunk: ReadChunk) -> ReadChunk:
         with trio.move_on_after(CHUNK_CALL_SECONDS):
             return await read_chunk(request)
         raise DeadlineExceeded(
-            f"{_text(request)} did not come within {CHUNK_CALL_SECONDS:.0f} s",
+            f"{_text(request)} did not arrive within {CHUNK_CALL_SECONDS:.0f} s",
             do="pull again to continue from here, from any node that holds the model",
         )
 

@@ -187,7 +187,7 @@ class Download:
             if is_right:
                 queue.came(piece)
             else:
-                log.warning("a piece of %s came damaged from %s", piece.file, holder.node_id)
+                log.warning("a piece of %s arrived damaged from %s", piece.file, holder.node_id)
                 queue.came_damaged(piece, holder.node_id)
 
 

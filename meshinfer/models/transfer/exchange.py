@@ -323,11 +323,11 @@ class PieceExchange:
             if found:
                 return found
             is_silent = any(isinstance(failure, PeerLost | DeadlineExceeded) for failure in failures)
-            # A lost node is soon no holder any more, but may come back.
+            # A lost node soon drops out of `holders`, but may return.
             silent = silent + 1 if is_silent or (silent and not nodes) else 0
             if silent == TRIES:
                 raise PeerLost(
-                    f"no node that has {info.card.model_id} answers any more",
+                    f"the nodes that have {info.card.model_id} have stopped responding",
                     do="start one of them, and try again: what has arrived is kept",
                 )
             if not silent and (failures or trio.current_time() > deadline or not nodes):
@@ -379,7 +379,7 @@ class PieceExchange:
         with suppress(ShortChunk):  # from a holder with another index
             await read_ranges(info, [FileRange(PIECES, 0, size)], read_chunk, collect)
         if checksum_of(data) != checksum:
-            raise NotShared(f"the index of {info.card.model_id} came damaged")
+            raise NotShared(f"the index of {info.card.model_id} arrived damaged")
 
         def begin() -> ModelPart:
             return self.parts.begin(info, decode(PieceIndex, data, MAX_INDEX_BYTES), for_rank=for_rank)

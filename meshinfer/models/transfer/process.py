@@ -1,11 +1,11 @@
-"""Sends and downloads pieces in a process of its own, so that gigabytes delay neither gossip nor answers.
+"""Sends and downloads pieces in a process of its own, so that gigabytes delay neither gossip nor inference.
 
-In the agent, the threads of a transfer would share Python's interpreter lock with the event loop. The process also has a low
-priority while runners of this node compute for answers: on a CPU, a step takes 1.5 times as long beside a transfer that has
+In the agent, the threads of a transfer would share the GIL with the event loop. The process also has a low
+priority while runners of this node serve requests: on a CPU, a step takes 1.5 times as long beside a transfer that has
 the same priority.
 
     agent ── a request; with `TakeConnection` also a connection ──▶ process
-          ◀── its answer ────────────────────────────────
+          ◀── its reply ─────────────────────────────────
 
 The process starts with the first request. It ends when it has had nothing to do for a while, and with the agent. What it has
 stored is found again by its checksums.
@@ -61,9 +61,9 @@ log = logging.getLogger(__name__)
 SMALL_BYTES = 32 * MIB
 """Smaller downloads run in the agent: they end before a new process has started, which takes 0.3 s."""
 NICE = 19
-"""Priority while this node answers. Without answers it is the usual one, or transfers would wait for any other program."""
+"""Priority during inference. Otherwise it is the usual one, or transfers would wait for any other program."""
 ANSWER_SECONDS = 60.0
-"""A process that does not answer for this long hangs, and is replaced. Answers take milliseconds, or seconds on a busy machine."""
+"""A process that does not reply for this long hangs, and is replaced. Replies take milliseconds, or seconds on a busy machine."""
 IDLE_SECONDS = 60.0
 """The process takes 40 MB. It ends after this time without a request or a transfer."""
 
@@ -82,7 +82,7 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class OfferFiles:
-    """As `PieceTransfers.offer_files`. The answer is a `ChannelOffer`."""
+    """As `PieceTransfers.offer_files`. The reply is a `ChannelOffer`."""
 
     certificate_der: bytes
     hosts: tuple[str, ...]
@@ -106,7 +106,7 @@ class StartDownload:
 
 @dataclass(frozen=True, slots=True)
 class LookAtDownload:
-    """The answer is a `DownloadReport`."""
+    """The reply is a `DownloadReport`."""
 
     number: int
     network_share: float
@@ -122,7 +122,7 @@ class StopDownload:
 
 @dataclass(frozen=True, slots=True)
 class DownloadReport:
-    """What has happened since the last look at a download."""
+    """What has happened since the last poll of a download."""
 
     received_bytes: int
     """Since the beginning."""
@@ -171,7 +171,7 @@ class PieceProcess(PieceTransfers):
         return process is not None and process.poll() is None
 
     def give_way(self, is_answering: bool) -> None:
-        """Have the process take only the processor time that runners leave, or its usual share if this node does not answer.
+        """Lower the priority of the process while this node serves requests, and restore it afterwards.
 
         Does not block.
         """
@@ -207,7 +207,7 @@ class PieceProcess(PieceTransfers):
             self._end()
 
     def ask(self, request: Any, connection: socket.socket | None = None) -> Any:
-        """Send a request, and return its answer.
+        """Send a request, and return its reply.
 
         Raises:
             PeerLost: the process ended.
@@ -215,17 +215,17 @@ class PieceProcess(PieceTransfers):
         """
         with self._calling:
             try:
-                answer = self._exchange(request, connection)
+                reply = self._exchange(request, connection)
             except (EOFError, OSError):  # it had nothing to do for a while and ended just now, or was killed
                 self._end()
                 try:
-                    answer = self._exchange(request, connection)
+                    reply = self._exchange(request, connection)
                 except (EOFError, OSError) as error:
                     self._end()
                     raise PeerLost(f"the process that transfers model files ended ({error})") from error
-        if isinstance(answer, Failure):
-            raise ERRORS_BY_CODE.get(answer.code, MeshinferError)(answer.what, expected=answer.expected, do=answer.do)
-        return answer
+        if isinstance(reply, Failure):
+            raise ERRORS_BY_CODE.get(reply.code, MeshinferError)(reply.what, expected=reply.expected, do=reply.do)
+        return reply
 
     def _exchange(self, request: Any, connection: socket.socket | None) -> Any:
         if self._connection is None:
@@ -322,7 +322,7 @@ class _RemoteDownload:
 
 
 class _Worker:
-    """Answers the agent's requests."""
+    """Handles the agent's requests."""
 
     def __init__(self, begin: Begin) -> None:
         certificate = Certificate(begin.certificate_der, begin.certificate_pem)
@@ -334,7 +334,7 @@ class _Worker:
     def is_busy(self) -> bool:
         return bool(self._downloads) or self._transfers.is_serving
 
-    def answer(self, request: Any, connection: socket.socket | None) -> Any:
+    def handle(self, request: Any, connection: socket.socket | None) -> Any:
         match request:
             case OfferFiles():
                 return self._transfers.offer_files(request.certificate_der, request.hosts, request.files)
@@ -343,7 +343,7 @@ class _Worker:
             case StartDownload():
                 self._fetch(request)
             case LookAtDownload():
-                return self._look(request.number, request.network_share)
+                return self._report(request.number, request.network_share)
             case StopDownload(number) if number in self._downloads:
                 self._downloads.pop(number)[0].stop()
             case _:
@@ -362,7 +362,7 @@ class _Worker:
         self._downloads[fetch.number] = download, part, part.held
         download.start()
 
-    def _look(self, number: int, network_share: float) -> DownloadReport:
+    def _report(self, number: int, network_share: float) -> DownloadReport:
         if number not in self._downloads:
             raise PeerLost("the process that transfers model files was started again")
         download, part, known = self._downloads[number]
@@ -397,15 +397,15 @@ def main(descriptor: int) -> None:
         except EOFError:
             break
         request = REQUESTS.decode(data, MAX_INDEX_BYTES)
-        answer: Any = Done()
+        reply: Any = Done()
         if isinstance(request, Begin):
             worker = _Worker(request)
         elif worker is not None:
             try:
-                answer = worker.answer(request, agent.take_connection())
+                reply = worker.handle(request, agent.take_connection())
             except MeshinferError as error:
-                answer = Failure(error.code, error.what, error.expected, error.do)
-        agent.send_bytes(ANSWERS.encode(answer))
+                reply = Failure(error.code, error.what, error.expected, error.do)
+        agent.send_bytes(ANSWERS.encode(reply))
     os._exit(0)  # without waiting for threads
 
 

@@ -16,13 +16,13 @@ class RightOfWay:
     """Remembers when nodes last had a session in any of their stages."""
 
     def __init__(self) -> None:
-        self._answered_at: dict[NodeId, float] = {}
+        self._last_session_at: dict[NodeId, float] = {}
 
     def note_session(self, node_id: NodeId, now: float) -> None:
-        self._answered_at[node_id] = now
+        self._last_session_at[node_id] = now
 
     def is_answering(self, node_id: NodeId, now: float) -> bool:
-        return now < self._answered_at.get(node_id, -math.inf) + LINGER_SECONDS
+        return now < self._last_session_at.get(node_id, -math.inf) + LINGER_SECONDS
 
     def gives_way(self, model_id: ModelId, own_card: NodeCard, senders: Iterable[NodeCard], now: float) -> bool:
         """Whether to throttle a fetch of the model's files, because this node or a sender is serving requests.

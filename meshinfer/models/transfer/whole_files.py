@@ -79,7 +79,7 @@ async def fetch_from_peer(
             card = describe_in_engine(directory, described_id, describe_watch, digest=digest)
         if card.digest != info.card.digest:
             raise CorruptModel(
-                f"{model_id} came with digest {card.digest}", expected=info.card.digest, do="pull it from elsewhere"
+                f"{model_id} arrived with digest {card.digest}", expected=info.card.digest, do="pull it from elsewhere"
             )
         return card
 
@@ -121,8 +121,8 @@ async def fetch_files(
     """
     total, done = sum(file.size_bytes for file in files), 0
 
-    async def fetch_rest(file: ModelFile, half: Path) -> None:
-        with half.open("ab") as out:
+    async def fetch_rest(file: ModelFile, unfinished: Path) -> None:
+        with unfinished.open("ab") as out:
             if out.tell() > file.size_bytes:
                 out.truncate(out.seek(0))
 
@@ -134,18 +134,18 @@ async def fetch_files(
             await read_ranges(info, [rest], with_retries(read_chunk), write)
 
     async def fetch(file: ModelFile) -> None:
-        half, found = scratch / f"{file.name}.part", ""
-        for path in (half, directory / file.name):
+        unfinished, found = scratch / f"{file.name}.part", ""
+        for path in (unfinished, directory / file.name):
             path.parent.mkdir(exist_ok=True)
         for _ in range(_FETCHES_PER_FILE):
-            await fetch_rest(file, half)
-            found = await trio.to_thread.run_sync(sha256_of, half, cancellable(watch))
+            await fetch_rest(file, unfinished)
+            found = await trio.to_thread.run_sync(sha256_of, unfinished, cancellable(watch))
             if found == file.sha256:
-                half.rename(directory / file.name)
+                unfinished.rename(directory / file.name)
                 return
-            half.unlink()
+            unfinished.unlink()
         raise CorruptModel(
-            f"{file.name} of {info.card.model_id} came with sha256 {found}",
+            f"{file.name} of {info.card.model_id} arrived with sha256 {found}",
             expected=file.sha256,
             do="pull from another node that holds it; this one's copy is damaged",
         )
@@ -176,9 +176,9 @@ def _take_files(files: Sequence[ModelFile], part: ModelPart, target: Path) -> No
 def _missing_bytes(files: Sequence[ModelFile], staging: PartialModel) -> int:
     missing = 0
     for file in files:
-        half = staging.scratch / f"{file.name}.part"
+        unfinished = staging.scratch / f"{file.name}.part"
         if not (staging.files / file.name).is_file():
-            missing += file.size_bytes - (half.stat().st_size if half.is_file() else 0)
+            missing += file.size_bytes - (unfinished.stat().st_size if unfinished.is_file() else 0)
     return missing
 
 

@@ -125,7 +125,7 @@ class ModelCards:
             while len(self._remembered) > REMEMBERED_CARDS:
                 self._remembered.popitem(last=False)
             return info
-        raise PeerLost(f"no node that holds {model_id} answers: {failure}", do="try again in a moment")
+        raise PeerLost(f"no node that holds {model_id} responds: {failure}", do="try again in a moment")
 
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer

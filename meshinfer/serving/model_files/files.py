@@ -126,7 +126,7 @@ class ModelFiles:
                 if held is None or (await self._cards.get(model_id)).files != held.info.files:
                     await self._fetch(model_id, progress, replaces=held is not None)
             except (PeerLost, DeadlineExceeded, ProtocolError, CorruptModel, UnknownModel) as error:
-                log.warning("%s comes from the hub instead of another node: %s", model_id, error)
+                log.warning("pulling %s from the hub instead of another node: %s", model_id, error)
             else:
                 if held is None or not held.origin:
                     return

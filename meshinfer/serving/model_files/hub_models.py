@@ -84,7 +84,7 @@ class HubModels:
             known, seconds = self._found.get(model_id), FRESH_SECONDS if fresh_seconds is None else fresh_seconds
             if known and trio.current_time() < known.asked_at + seconds:
                 return known
-            found = await self._first_answer(model_id, [self._node_id, *others])
+            found = await self._first_reply(model_id, [self._node_id, *others])
             self._found[model_id] = found
             while len(self._found) > REMEMBERED_MODELS:
                 self._found.popitem(last=False)
@@ -96,16 +96,16 @@ class HubModels:
         others.sort(key=lambda card: (not card.models, card.node_id))
         return [card.node_id for card in others[: NODES_ASKED - 1]]
 
-    async def _first_answer(self, model_id: ModelId, nodes: list[NodeId]) -> FoundOnHub:
+    async def _first_reply(self, model_id: ModelId, nodes: list[NodeId]) -> FoundOnHub:
         """Send hedged requests: ask the next node when the previous one has failed or is slow."""
-        answers: list[FoundOnHub | MeshinferError] = []
+        replies: list[FoundOnHub | MeshinferError] = []
         failures: list[MeshinferError] = []
 
         async def ask(node: NodeId, failed: trio.Event) -> None:
             try:
-                answers.append(FoundOnHub(await self._ask(node, model_id), node, trio.current_time()))
+                replies.append(FoundOnHub(await self._ask(node, model_id), node, trio.current_time()))
             except (UnknownModel, BadInput, CorruptModel) as error:
-                answers.append(error)
+                replies.append(error)
             except MeshinferError as error:
                 failures.append(error)
                 failed.set()
@@ -118,10 +118,10 @@ class HubModels:
                 nursery.start_soon(ask, node, failed)
                 with trio.move_on_after(HEAD_START_SECONDS):
                     await failed.wait()
-        answer = answers[0] if answers else failures[0]
-        if isinstance(answer, MeshinferError):
-            raise answer
-        return answer
+        reply = replies[0] if replies else failures[0]
+        if isinstance(reply, MeshinferError):
+            raise reply
+        return reply
 
     async def _ask(self, node: NodeId, model_id: ModelId) -> HubModel:
         if node != self._node_id:

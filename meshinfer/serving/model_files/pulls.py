@@ -177,8 +177,8 @@ class Pulls:
             pull.error = error
             pull.ended.set()
             # A failure in the background stays visible until somebody has seen it.
-            is_told = error is None or pull.scope.cancelled_caught or not pull.in_background
-            if is_told and self._by_model.get(pull.model_id) is pull:
+            can_forget = error is None or pull.scope.cancelled_caught or not pull.in_background
+            if can_forget and self._by_model.get(pull.model_id) is pull:
                 del self._by_model[pull.model_id]
 
 
@@ -191,8 +191,8 @@ class RemotePulls:
 
     async def cancel(self, model_id: ModelId, node_id: NodeId) -> bool:
         """End the pull of `model_id` on another node. False if its agent runs none."""
-        answer = await self._call(node_id, CANCEL_PULL, encode(ModelInfoRequest(model_id)), CALL_SECONDS)
-        return decode(PullCancelled, answer).was_running
+        reply = await self._call(node_id, CANCEL_PULL, encode(ModelInfoRequest(model_id)), CALL_SECONDS)
+        return decode(PullCancelled, reply).was_running
 
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         del peer

@@ -116,7 +116,9 @@ class Spreading:
             if "/" not in model_id or (found and not found.is_hub_snapshot):
                 await self._get_whole(model_id, report)  # from a package index, or from another program's store
         full = frozenset[NodeId]()
-        why: MeshinferError = PeerLost(f"nodes come and go while {model_id} is spread", do="pull again to continue")
+        why: MeshinferError = PeerLost(
+            f"nodes keep joining and leaving while {model_id} is spread", do="pull again to continue"
+        )
         for _ in range(TRIES):
             try:
                 shares = await self._plan_shares(model_id, full)
@@ -221,7 +223,7 @@ class Spreading:
         if missing_layers(self._this_node.mesh.topology().nodes, info.card):
             return None
         if has_code(info):
-            raise BadInput(f"{model_id} brings its own code", do="pull it on each node, without --spread")
+            raise BadInput(f"{model_id} needs its own code", do="pull it on each node, without --spread")
         return info
 
     # --- from the hub ---------------------------------------------------------------------------
@@ -243,7 +245,7 @@ class Spreading:
             try:
                 await stage_in_process(model_id, self._store.root, names, download)
             except Refused as refused:
-                log.info("%s comes as a whole first: %s", model_id, refused)
+                log.info("%s is pulled as a whole first: %s", model_id, refused)
                 return None
             staged = await trio.to_thread.run_sync(staged_files, model_id, self._store, self._exchange.parts, names)
             digest = staged.info.card.digest
@@ -256,7 +258,7 @@ class Spreading:
                 await trio.to_thread.run_sync(discard_staged, model_id, self._store)
                 return staged.info
             if names and missing == missing_before:
-                raise PeerLost(f"nothing more of {model_id} reaches the other nodes", do="pull again to continue")
+                raise PeerLost(f"spreading {model_id} makes no progress", do="pull again to continue")
             missing_before = missing
             await trio.to_thread.run_sync(staged.delete_weights)
             total = sum(file.size_bytes for file in staged.info.files)

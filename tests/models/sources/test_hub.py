@@ -371,8 +371,8 @@ ANSWERS: dict[str, tuple[str, Reply, str, type[MeshinferError], str]] = {
     "login page, file": ("files", PAGE, "", PeerLost, r"web page.*in a browser"),
     "redirect loop, file": ("files", LOOP, "", PeerLost, r"redirects.*HF_ENDPOINT"),
     "redirect loop, list": ("lists", Reply(302, {"Location": "tiny"}), "", PeerLost, r"redirects.*HF_ENDPOINT"),
-    "other JSON": ("lists", Reply(200, {}, b"[1]"), "", PeerLost, r"does not answer as the hub does.*HF_ENDPOINT"),
-    "teapot": ("lists", Reply(418), "", PeerLost, r"answers 418.*pull from a directory"),
+    "other JSON": ("lists", Reply(200, {}, b"[1]"), "", PeerLost, r"does not respond like the hub.*HF_ENDPOINT"),
+    "teapot": ("lists", Reply(418), "", PeerLost, r"returns HTTP 418.*pull from a directory"),
     "file is gone": ("files", Reply(404, {"X-Error-Code": "EntryNotFound"}), "", PeerLost, r"404"),
 }
 

@@ -246,7 +246,9 @@ async def test_the_last_holder_is_lost_while_it_is_asked(nodes: dict[NodeId, Nod
         raise PeerLost("the connection ended")
 
     anna.handlers[MODEL_PIECES] = end
-    with pytest.raises(PeerLost, match=r"no node that has owner/tiny answers any more.*what has arrived is kept"):
+    with pytest.raises(
+        PeerLost, match=r"the nodes that have owner/tiny have stopped responding.*what has arrived is kept"
+    ):
         await ben.fetch(info_of(anna), 0, 1)
 
 

@@ -168,7 +168,7 @@ async def test_a_peer_with_a_damaged_copy_is_reported(there: ModelStore, here: M
     def flip_all(_number: int, request: ModelChunkRequest, data: bytes) -> bytes:
         return data if request.name != "tokenizer.json" else bytes(len(data))
 
-    with pytest.raises(CorruptModel, match=r"tokenizer\.json of owner/tiny came with sha256"):
+    with pytest.raises(CorruptModel, match=r"tokenizer\.json of owner/tiny arrived with sha256"):
         await fetch(there, here, Wire(there, flip_all))
     assert here.held() == ()
 
