@@ -42,7 +42,7 @@ from meshinfer.models.transfer.exchange import PieceExchange
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
-from meshinfer.models.versions import announced_versions, hear_of_versions
+from meshinfer.models.versions import announced_versions, observe_versions
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
@@ -58,10 +58,9 @@ from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, i
 from meshinfer.serving.machine.speed_probe import node_probe
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.model_files.files import ModelFiles
+from meshinfer.serving.model_files.files import ModelFiles, keep_spare_copies
 from meshinfer.serving.model_files.hub_models import HubModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls, Transfers
-from meshinfer.serving.model_files.spare_copies import keep_spare_copies
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.seats.runner_process import RunnerProcess
 from meshinfer.serving.service import Serving
@@ -520,7 +519,7 @@ async def _look_around(
         here = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_parts))
         of_ranks = _parts_beside(held, await trio.to_thread.run_sync(parts.announced_rank_parts))
         versions = await trio.to_thread.run_sync(announced_versions, store, parts)
-        await trio.to_thread.run_sync(hear_of_versions, store, topology().nodes)
+        await trio.to_thread.run_sync(observe_versions, store, topology().nodes)
         noted = await trio.to_thread.run_sync(running_pulls, store.root)
         reports = {report.model_id: report for report in (*noted, *transfers.reports())}
         # In one change, because a complete model may have become a part.

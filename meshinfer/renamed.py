@@ -337,6 +337,7 @@ RENAMED = {
     "testing.tiny_model": "meshinfer_testing.tiny_model",
     "models.pull_notes": "models.progress",
     "serving.model_files.transfers": "serving.model_files.pulls",
+    "serving.model_files.spare_copies": "serving.model_files.files",
     # classes and functions
     "testing.chaos:ObservedAnswer": "testing.guarantees:ObservedAnswer",
     "testing.chaos:Reading": "testing.guarantees:Reading",

@@ -204,7 +204,7 @@ def get_model(
     home: Path,
     api_key: str,
     *,
-    look_again: bool = True,
+    check_for_update: bool = True,
     as_id: str | None = None,
     wheel: Path | None = None,
     trust_code: bool = False,
@@ -221,8 +221,8 @@ def get_model(
         with bars() as show:
             info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
             if info is None:
-                options: dict[str, Any] = {"trust_code": trust_code, "base": base, "look_again": look_again}
-                info = pull(what, store, show, as_id=as_id, wheel=wheel, tell=notes.append, **options)
+                options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}
+                info = pull(what, store, show, as_id=as_id, wheel=wheel, notify=notes.append, **options)
             elif trust_code:
                 store.trust_code(info.card.model_id)
     except KeyboardInterrupt:

@@ -51,8 +51,8 @@ def pull(
     describe: Describe = describe,
     trust_code: bool = False,
     base: str = "",
-    look_again: bool = True,
-    tell: Callable[[str], None] = lambda _: None,
+    check_for_update: bool = True,
+    notify: Callable[[str], None] = lambda _: None,
 ) -> ModelInfo:
     """Store the model `what`, complete and verified.
 
@@ -68,8 +68,8 @@ def pull(
         trust_code: whether code that comes with the model may run on this node. Only its operator may decide that, so
             callers never take this from a request.
         base: for an adapter, its base model, instead of the one that its config names.
-        look_again: if False, the hub is not asked for a newer version than one that is stored or in its cache.
-        tell: called with each sentence that the user should read.
+        check_for_update: if False, the hub is not asked for a newer version than one that is stored or in its cache.
+        notify: called with each sentence that the user should read.
 
     Raises:
         BadInput, UnknownModel: there is no such model, or it cannot run here.
@@ -85,9 +85,9 @@ def pull(
         if code_files(directory) and not is_trusted(directory):  # the user has read this code, not a newer version
             store.trust_code(model_id)
             return held
-    if not look_again and not is_path(origin) and (held := store.info(model_id)):
+    if not check_for_update and not is_path(origin) and (held := store.info(model_id)):
         return held
-    return _Pull(store, watch, describe, trust_code, look_again, tell).run(model_id, origin, wheel, base)
+    return _Pull(store, watch, describe, trust_code, check_for_update, notify).run(model_id, origin, wheel, base)
 
 
 def source_for(
@@ -105,8 +105,8 @@ class _Pull:
     watch: ProgressObserver
     describe: Describe
     trust_code: bool
-    look_again: bool
-    tell: Callable[[str], None]
+    check_for_update: bool
+    notify: Callable[[str], None]
     bases: dict[str, BaseModel] = field(default_factory=dict[str, BaseModel])
 
     def run(
@@ -128,7 +128,7 @@ class _Pull:
                 why = f"its source {origin} is not there" if origin else "it was copied from another node"
                 return self._keep(held, why, is_intact=is_intact)
             source = choice.source_at(
-                model_id, origin, wheel, no_base if is_base else find_base, prefers_cache=not self.look_again
+                model_id, origin, wheel, no_base if is_base else find_base, prefers_cache=not self.check_for_update
             )
             try:
                 state = source.fingerprint(self.watch, held) if isinstance(source, ChangingSource) else ""
@@ -150,11 +150,11 @@ class _Pull:
             )
             info = self._store(source, staging)
         if base and not self.bases:
-            self.tell(f"{model_id} is not an adapter alone, so --base has no effect.")
+            self.notify(f"{model_id} is not an adapter alone, so --base has no effect.")
         if held and held.info.files != info.files:
-            self.tell(f"The source of {model_id} has changed; the new version replaces the stored one.")
+            self.notify(f"The source of {model_id} has changed; the new version replaces the stored one.")
         elif held and not is_intact:
-            self.tell(f"{model_id} was damaged and is repaired.")
+            self.notify(f"{model_id} was damaged and is repaired.")
         return info
 
     def _keep(self, held: Manifest, why: str, *, is_intact: bool) -> ModelInfo:
@@ -168,7 +168,7 @@ class _Pull:
         if self.trust_code:
             self.store.trust_code(model_id)
         if model_id != SMOLLM2_ID:  # it has one version
-            self.tell(f"{model_id} stays as it is stored, without a check for a newer version: {why}.")
+            self.notify(f"{model_id} stays as it is stored, without a check for a newer version: {why}.")
         return held.info
 
     def _store(self, source: Source, staging: PartialModel) -> ModelInfo:
@@ -187,7 +187,7 @@ class _Pull:
             source.share(self.store.path(source.model_id))
             remember_rate(self.store.root, source.transfer)
         for note in staging.notes:
-            self.tell(note)
+            self.notify(note)
         return info
 
     def _base(self, name: str, directory: Path | None, adapter_id: ModelId) -> BaseModel:

@@ -40,19 +40,19 @@ STOP_SECONDS = 5.0
 """Time for the process to stop before it is killed. A killed pull can be resumed too, but its own children keep running."""
 NICE = 10
 """Inference has priority over the hashing of files."""
-_AS_IT_IS = "--as-it-is"
+_NO_UPDATE = "--no-update"
 _MAX_ERROR_CHARACTERS = 1024
 
 
 async def pull_in_process(
-    what: str, root: Path, progress: Callable[[Progress], None], *, look_again: bool = True
+    what: str, root: Path, progress: Callable[[Progress], None], *, check_for_update: bool = True
 ) -> ModelId:
     """Pull `what`, a name and not a path, into the model store at `root`. Cancelling stops the process.
 
     Raises:
         MeshinferError: as `pull.pull`.
     """
-    return await _run([str(root), what, *([] if look_again else [_AS_IT_IS])], progress)
+    return await _run([str(root), what, *([] if check_for_update else [_NO_UPDATE])], progress)
 
 
 async def stage_in_process(
@@ -110,7 +110,7 @@ async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> Mo
 def main(root: Path, what: str, *stage: str) -> None:
     """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
 
-    Or `--as-it-is`, for a pull without `look_again`.
+    Or `--no-update`, for a pull without `check_for_update`.
     """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
@@ -146,8 +146,8 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
         watch.progress,
         should_stop=watch.should_stop,
         local=False,
-        look_again=_AS_IT_IS not in stage,
-        tell=lambda note: _print_message({"note": note}),
+        check_for_update=_NO_UPDATE not in stage,
+        notify=lambda note: _print_message({"note": note}),
     )
     return found.card.model_id
 

@@ -34,7 +34,7 @@ def announced_versions(store: ModelStore, parts: PartStore) -> tuple[ModelVersio
     return tuple(version_of(info) for _, info in sorted(newest.items()) if info.pulled_at_ms)[:_VERSIONS_ON_CARD]
 
 
-def hear_of_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
+def observe_versions(store: ModelStore, nodes: Iterable[NodeCard]) -> None:
     """Make the next pull into `store` later than all that `nodes` announce. Blocks."""
     store.observe_pull_time(max((each.pulled_at_ms for node in nodes for each in node.versions), default=0))
 

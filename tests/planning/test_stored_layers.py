@@ -15,7 +15,7 @@ from meshinfer.planning.downloads import fetches
 from meshinfer.planning.planner import plan
 from meshinfer.planning.stored_layers import missing_layers, spare_copies, stores, stores_seat
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.model_files.spare_copies import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
+from meshinfer.serving.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.graph import Topology

@@ -26,8 +26,7 @@ from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub_address import HUB_PREFIXES
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
-from meshinfer.models.sources.ollama_store import OllamaModel, models_in, read_manifest
-from meshinfer.models.sources.other_stores import find_model
+from meshinfer.models.sources.other_stores import OllamaModel, find_model, ollama_models_in, read_ollama_manifest
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore, PartialModel
 
@@ -137,7 +136,7 @@ def source_at(
         raise BadInput(f"a wheel for {origin or model_id}", expected=f"one only for {SMOLLM2_ID}")
     if origin.startswith("/"):
         path = Path(origin)
-        if ollama := read_manifest(path):
+        if ollama := read_ollama_manifest(path):
             return OllamaSource(model_id, ollama)
         if path.is_dir() or not (path.exists() or path.suffix.casefold() == ".gguf"):
             return DirectorySource(model_id, path, find_base)
@@ -191,12 +190,14 @@ def _ollama_model_of(blob: Path) -> OllamaModel | None:
     if blob.suffix or not blob_digest(blob):
         return None
     file = blob.resolve()
-    models = [each for each in models_in(file.parent.parent) if each.blobs("model") == [file] and not each.problem]
+    models = [
+        each for each in ollama_models_in(file.parent.parent) if each.blobs("model") == [file] and not each.problem
+    ]
     return min(models, key=lambda model: len(model.layers), default=None)
 
 
 def _id_at(path: Path) -> ModelId:
-    if (ollama := read_manifest(path)) and (model_id := ollama_id(ollama.name)):
+    if (ollama := read_ollama_manifest(path)) and (model_id := ollama_id(ollama.name)):
         return model_id
     place = path if blob_digest(path) else path.resolve()
     name = place.name if place.is_dir() else name_of_whole(place)

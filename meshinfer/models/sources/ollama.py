@@ -13,7 +13,7 @@ from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.sources.local_files import state_of
-from meshinfer.models.sources.ollama_store import OllamaModel
+from meshinfer.models.sources.other_stores import OllamaModel
 from meshinfer.models.store import PartialModel
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p")

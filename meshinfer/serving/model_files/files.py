@@ -8,14 +8,22 @@ digest must be the one in the placement.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import CorruptModel, DeadlineExceeded, PeerLost, ProtocolError, Refused, UnknownModel
+from meshinfer.base.errors import (
+    CorruptModel,
+    DeadlineExceeded,
+    MeshinferError,
+    PeerLost,
+    ProtocolError,
+    Refused,
+    UnknownModel,
+)
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
@@ -30,14 +38,21 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
+from meshinfer.planning.stored_layers import spare_copies
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
+from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import MODEL_CHUNK, ModelChunk, ModelChunkRequest, ModelInfo, ShareRequest
 
 log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 5.0
+"""Polling interval of `keep_spare_copies`."""
+RETRY_SECONDS = 300.0
+"""The same layers are not tried again for this long: a copy most often fails because the disk is too full."""
 
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
@@ -104,7 +119,7 @@ class ModelFiles:
                     progress(moment.done_bytes, moment.total_bytes)
 
                 if not self._cards.holders(model_id) and await trio.to_thread.run_sync(find_model, model_id):
-                    await self._pull(model_id, note, look_again=False)
+                    await self._pull(model_id, note, check_for_update=False)
                 else:
                     await self._fetch(model_id, note)
         await trio.to_thread.run_sync(self._store.verify, model_id)
@@ -132,9 +147,11 @@ class ModelFiles:
                     return
         await self._pull(model_id, progress)
 
-    async def _pull(self, model_id: ModelId, progress: Callable[[Progress], None], *, look_again: bool = True) -> None:
+    async def _pull(
+        self, model_id: ModelId, progress: Callable[[Progress], None], *, check_for_update: bool = True
+    ) -> None:
         await trio.to_thread.run_sync(self._store.directory.create)  # the process does not know the home
-        await pull_in_process(model_id, self._store.root, progress, look_again=look_again)
+        await pull_in_process(model_id, self._store.root, progress, check_for_update=check_for_update)
 
     async def layers_path(
         self,
@@ -330,3 +347,31 @@ class ModelFiles:
         if self._exchange is None:
             raise UnknownModel(f"this node shares no parts of {request.model_id}")
         return ModelChunk(await trio.to_thread.run_sync(self._exchange.read_chunk, request))
+
+
+async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int, int], Awaitable[None]]) -> None:
+    """Keep a second copy of each stage's files until cancelled, so that the loss of one node never takes the only copy.
+
+    A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the next
+    seat's node copies the files of each stage that only one live node has. If that node is lost, the repair loads its layers
+    from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model.
+    """
+    retry_at: dict[tuple[str, int, int], float] = {}
+    """When to try layers `[start, end)` of a model again, by its digest."""
+    while True:
+        await trio.sleep(LOOK_SECONDS)
+        for instance in this_node.instances():
+            placement = instance.placement
+            if instance.state != "ready" or this_node.node_id not in placement.node_ids:
+                continue
+            for start, end in spare_copies(placement, this_node.node_id, this_node.mesh.topology().nodes):
+                layers = placement.model_digest, start, end
+                if trio.current_time() < retry_at.get(layers, 0.0):
+                    continue
+                what = f"{format_layers([(start, end)])} of {placement.model_id}"
+                log.info("copying %s, which only one node has", what)
+                try:
+                    await copy(placement, start, end)
+                except (MeshinferError, OSError) as error:
+                    log.warning("no second copy of %s: %s", what, error)
+                    retry_at[layers] = trio.current_time() + RETRY_SECONDS

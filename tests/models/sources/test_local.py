@@ -54,7 +54,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     forget_hub_settings(monkeypatch, tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "user"))
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
-    monkeypatch.setattr("meshinfer.models.sources.ollama_store._SERVICE_ROOTS", ())
+    monkeypatch.setattr("meshinfer.models.sources.other_stores._SERVICE_ROOTS", ())
     monkeypatch.setattr(gguf, "convert_gguf", convert)
     monkeypatch.setattr(engine_jobs, "check_runs", lambda directory, watch: None)
     return tmp_path / "user"
@@ -80,7 +80,7 @@ def hub(source: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[HubServer]:
 def get(store: ModelStore, what: object, as_id: str | None = None, **options: Any) -> str:
     """Pull, and return what the user is told."""
     notes: list[str] = []
-    pull(str(what), store, lambda _: None, as_id, describe=describe_tiny, tell=notes.append, **options)
+    pull(str(what), store, lambda _: None, as_id, describe=describe_tiny, notify=notes.append, **options)
     return " ".join(notes)
 
 
@@ -203,7 +203,7 @@ def test_the_hubs_cache_is_used_without_a_download_or_a_copy(
 ) -> None:
     monkeypatch.setattr("meshinfer.models.sources.local_files.clone", lambda source, target: False)
     snapshot = in_hub_cache(REPOSITORY, files_of(source) | {WEIGHTS: safetensors_bytes(fill=b"\7")})
-    get(store, REPOSITORY, look_again=False)
+    get(store, REPOSITORY, check_for_update=False)
     assert hub.served == []
     assert (store.path(REPOSITORY) / WEIGHTS).samefile(snapshot / WEIGHTS)
     (snapshot / "config.json").write_text("edited in place")
@@ -216,7 +216,7 @@ def test_a_model_of_lm_studio_is_used_without_a_copy_and_outlives_its_folder(
 ) -> None:
     monkeypatch.setattr("meshinfer.models.sources.local_files.clone", lambda source, target: False)
     theirs, model_id = shutil.copytree(source, user / ".lmstudio/models/studio/Tiny-MLX"), ModelId("studio/Tiny-MLX")
-    get(store, model_id, look_again=False)
+    get(store, model_id, check_for_update=False)
     assert (store.path(model_id) / WEIGHTS).samefile(theirs / WEIGHTS)
     shutil.rmtree(theirs)
     assert (store.path(model_id) / WEIGHTS).read_bytes() == (source / WEIGHTS).read_bytes()

@@ -202,7 +202,7 @@ async def test_a_silent_peer_is_a_timeout(there: ModelStore, here: ModelStore, a
     async def silent(_: ModelChunkRequest) -> ModelChunk:
         await trio.sleep_forever()
 
-    with pytest.raises(DeadlineExceeded, match="did not come within"):
+    with pytest.raises(DeadlineExceeded, match="did not arrive within"):
         await fetch_from_peer(info_of(there), silent, here, None, describe_tiny)
 
 

@@ -26,7 +26,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import TextCache
-from meshinfer.models.versions import announced_versions, hear_of_versions, is_superseded
+from meshinfer.models.versions import announced_versions, is_superseded, observe_versions
 from meshinfer.planning.downloads import HubDownload
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.workload import Constraints
@@ -515,7 +515,7 @@ async def test_the_later_pull_wins_although_another_clock_is_ahead(
     with monkeypatch.context() as ahead:
         ahead.setattr("time.time_ns", lambda: 2**62)
         pull(str(directory), anna.store, lambda _: None, MODEL, describe=describe)
-    hear_of_versions(ben.store, ben.topology().nodes)
+    observe_versions(ben.store, ben.topology().nodes)
     train_again(directory)
     new = pull(str(directory), ben.store, lambda _: None, MODEL, describe=describe)
     assert await anna.cards.get(MODEL) == new
