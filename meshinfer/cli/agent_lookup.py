@@ -13,6 +13,7 @@ from typing import Any
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
+from meshinfer.transport.home_lock import agent_runs, api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -23,8 +24,6 @@ def agent_url(api: str | None, home: Path | None) -> str:
     Raises:
         NoAgent: a home is named, and its agent does not run or is starting.
     """
-    from meshinfer.transport.home_lock import agent_runs, api_of
-
     if api:
         return api
     found = api_of(home_or_default(home))

@@ -8,19 +8,17 @@ from pathlib import Path
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.agent_client import NoAgent, get, stream_lines
+from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.background import LOG_NAME, await_others, ensure_agent
 from meshinfer.cli.load import Loader
 from meshinfer.cli.model_choice import model_to_get
-from meshinfer.cli.models import get_model, store_of
+from meshinfer.cli.models import get_model, pull_by_agent, store_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
-from meshinfer.cli.progress import bars
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.streaming import Dials
 from meshinfer.cli.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
-from meshinfer.models.progress import Progress
 from meshinfer.models.pull import is_path
 from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.transport.home_lock import agent_runs, api_of
@@ -91,12 +89,7 @@ def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
         return get_model(what, place, api_key, check_for_update=False).card.model_id
     if is_path(what):
         raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
-    with bars() as show:
-        for line in stream_lines(url, api_key, "/models/pull", {"model": what}):
-            what = line.get("model_id", what)
-            if "step" in line:
-                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
-    return what
+    return pull_by_agent(url, api_key, {"model": what})
 
 
 def model_to_pull(what: str, home: Path | None, api_key: str) -> str:

@@ -39,6 +39,7 @@ from meshinfer.cli.settings_file import (
 )
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.config import Settings
+from meshinfer.transport.home_lock import agent_runs
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -220,7 +221,6 @@ def _secret(name: str) -> str:
 def _print_notes(home: Path, field: str | None) -> None:
     """Report anything that prevents a change from taking effect."""
     from meshinfer.cli.background import runs_in_background
-    from meshinfer.transport.home_lock import agent_runs
 
     notes: list[str] = []
     if field in VARIABLES and os.environ.get(VARIABLES[field]):

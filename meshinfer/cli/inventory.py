@@ -29,6 +29,7 @@ from meshinfer.cli.plan import route
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.status import name_of
 from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_home
+from meshinfer.transport.home_lock import api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -200,8 +201,6 @@ _Yes = Annotated[bool, typer.Option("--yes", "-y", help="Accept a part of a name
 
 def remove(models: _Models, home: HomeOption = None, api_key: ApiKeyOption = "", yes: _Yes = False) -> None:
     """Delete models from this node, including incomplete downloads. A model that is loaded and idle is unloaded first."""
-    from meshinfer.transport.home_lock import api_of
-
     url = api_of(home_or_default(home))
     for model in _to_delete(models, home, api_key, yes=yes):
         if url:
@@ -221,8 +220,6 @@ def remove_unloaded(models: _Models, home: HomeOption = None, api_key: ApiKeyOpt
 
 def _to_delete(names: list[str], home: Path | None, api_key: str, *, yes: bool) -> list[str]:
     """The ids of all these models, so that an ambiguous name deletes nothing."""
-    from meshinfer.transport.home_lock import api_of
-
     store, url = store_of(home), api_of(home_or_default(home))
     stored: list[str] = [*(each.model_id for each in store.held()), *store.unfinished()]
     known = [*stored, *(mesh_model_ids(url, api_key) if url else ())]

@@ -15,6 +15,7 @@ from meshinfer.cli.options import HomeOption, JsonOption, home_or_default
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import err, out, print_json, with_home
 from meshinfer.system.local_network import WSL_NAT, is_behind_wsl_nat
+from meshinfer.transport.home_lock import agent_runs
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -31,7 +32,6 @@ def join(
     """Join a mesh. Needed once on each laptop. An idle agent in the background moves to that mesh at once."""
     from meshinfer.cli.background import api_key_of, await_others, is_busy, restart_agent, runs_in_background
     from meshinfer.transport import mesh_key
-    from meshinfer.transport.home_lock import agent_runs
 
     place = home_or_default(home).absolute()
     before = None

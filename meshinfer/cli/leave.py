@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from meshinfer.base.errors import DeadlineExceeded, Refused
 from meshinfer.cli.options import HomeOption, home_or_default
 from meshinfer.cli.terminal import err
+from meshinfer.transport.home_lock import agent_runs, pid_of
 
 if TYPE_CHECKING:
     import psutil
@@ -33,7 +34,6 @@ def leave(home: HomeOption = None) -> None:
 def restart(home: HomeOption = None) -> None:
     """Restart the agent that runs in the background, so that changed settings apply. Starts one if none runs."""
     from meshinfer.cli.background import restart_agent, runs_in_background
-    from meshinfer.transport.home_lock import agent_runs
 
     place = home_or_default(home).absolute()
     if agent_runs(place) and not runs_in_background(place):
@@ -52,8 +52,6 @@ def end_agent(place: Path) -> None:
         DeadlineExceeded: it does not end.
     """
     import psutil
-
-    from meshinfer.transport.home_lock import pid_of
 
     pid = pid_of(place)
     if pid is None:

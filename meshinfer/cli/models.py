@@ -26,9 +26,12 @@ from meshinfer.cli.options import (
     home_or_default,
     reads,
 )
+from meshinfer.cli.progress import bars
+from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.shell_completion import known_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
 from meshinfer.cli.transfers import transfer_text
+from meshinfer.transport.home_lock import api_of, make_home, models_of
 
 if TYPE_CHECKING:
     from meshinfer.models.progress import Progress
@@ -45,9 +48,7 @@ app = App(help="List, pull and remove models.", no_args_is_help=True, rich_marku
 
 def store_of(home: Path | None) -> ModelStore:
     """The model store of a home: that of its running agent, or else the one in its settings."""
-    from meshinfer.cli.settings_file import settings_of
     from meshinfer.models.store import ModelStore
-    from meshinfer.transport.home_lock import models_of
 
     settings = settings_of(home)
     return ModelStore(models_of(settings.home) or settings.models_path, settings.home)
@@ -211,9 +212,7 @@ def get_model(
     base: str = "",
 ) -> ModelInfo:
     """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
-    from meshinfer.cli.progress import bars
     from meshinfer.models.pull import pull
-    from meshinfer.transport.home_lock import api_of, make_home
 
     make_home(home)  # with private permissions; the store would create it readable by everyone
     store, notes = store_of(home), list[str]()
@@ -240,12 +239,9 @@ def _spread(
 ) -> None:
     """Let this home's agent bring a model to each node. What only this command can read is first stored here."""
     from meshinfer.api.model_names import mesh_name
-    from meshinfer.cli.progress import bars
     from meshinfer.models.catalogue import parse_model_name
-    from meshinfer.models.progress import Progress
     from meshinfer.models.pull import is_path
     from meshinfer.models.sources.other_stores import find_model
-    from meshinfer.transport.home_lock import api_of
 
     api = api_of(home)
     if api is None:
@@ -255,10 +251,7 @@ def _spread(
     else:
         held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
         model_id = parse_model_name(mesh_name(what, held))
-    with bars() as show:
-        for line in stream_lines(api, api_key, "/models/pull", {"model": model_id, "spread": True}):
-            if "step" in line:
-                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
+    pull_by_agent(api, api_key, {"model": model_id, "spread": True})
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
     node_ids = dict.fromkeys(node for model in found for node in model["node_ids"])
@@ -267,6 +260,19 @@ def _spread(
         print_json({"id": model_id, "nodes": holders})
     else:
         out.print(f"{model_id} is on {', '.join(map(printable, holders))}.")
+
+
+def pull_by_agent(url: str, api_key: str, wish: dict[str, Any]) -> str:
+    """Let an agent pull a model, with a progress bar. Returns the model's id."""
+    from meshinfer.models.progress import Progress
+
+    model = wish["model"]
+    with bars() as show:
+        for line in stream_lines(url, api_key, "/models/pull", wish):
+            model = line.get("model_id", model)
+            if "step" in line:
+                show(Progress(line["step"], line["done_bytes"], line["total_bytes"]))
+    return model
 
 
 def _from_mesh(
@@ -340,7 +346,6 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
     from meshinfer.api.model_names import mesh_name
     from meshinfer.models.sources.hub_address import hf_command
     from meshinfer.models.sources.other_stores import find_model
-    from meshinfer.transport.home_lock import api_of
 
     place = home_or_default(home)
     store = store_of(place)

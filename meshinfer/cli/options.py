@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 from urllib.parse import urlsplit
@@ -17,11 +18,12 @@ from typer.core import TyperCommand, TyperGroup
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import parse_duration, parse_memory, parse_time_limit
-from meshinfer.cli.settings import seconds_or_zero
+from meshinfer.cli.settings import parse_item, seconds_or_zero
 from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import show_details
 from meshinfer.config import default_home
+from meshinfer.transport.home_lock import api_of
 
 
 class App(typer.Typer):
@@ -101,22 +103,8 @@ memory_text = reads(_memory_text, "SIZE")
 duration = reads(parse_duration, "DURATION")
 time_limit = reads(parse_time_limit, "DURATION")
 time_setting = reads(seconds_or_zero, "DURATION")
-
-
-def _origin(text: str) -> str:
-    from meshinfer.api.cors import parse_origin  # noqa: PLC0415 - only where one is given
-
-    return parse_origin(text)
-
-
-def _host(text: str) -> str:
-    from meshinfer.api.cors import parse_host  # noqa: PLC0415 - only where one is given
-
-    return parse_host(text)
-
-
-web_origin = reads(_origin, "ORIGIN")
-host_name = reads(_host, "NAME")
+web_origin = reads(partial(parse_item, "allow_origins"), "ORIGIN")
+host_name = reads(partial(parse_item, "allow_hosts"), "NAME")
 
 
 def api_url(text: str) -> str:
@@ -202,8 +190,6 @@ def _key_or_stored(context: typer.Context, key: str) -> str:
     home, api = home_or_default(home_named(context)), context.params.get("api")
     stored = stored_api_key(home)
     if stored and api:
-        from meshinfer.transport.home_lock import api_of  # noqa: PLC0415 - takes 50 ms
-
         own = urlsplit(api_of(home) or "")
         asked = urlsplit(api)
         is_own = asked.port == own.port and asked.hostname in {own.hostname, "localhost", "127.0.0.1"}

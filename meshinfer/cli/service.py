@@ -17,6 +17,7 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.terminal import Steps, err, out
 from meshinfer.system.processes import module_command
 from meshinfer.system.services import service_manager
+from meshinfer.transport.home_lock import agent_runs, api_of
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -38,7 +39,6 @@ def install(
     Running it again changes the options. The settings of `meshinfer config` apply too. The service also gets the variables MESHINFER_… and HF_… of this terminal.
     """
     from meshinfer.cli.background import START_SECONDS, api_key_of, lan_refusal, make_way
-    from meshinfer.transport.home_lock import agent_runs, api_of
 
     given = list(arguments or ())
     options = _check(given)

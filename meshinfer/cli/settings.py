@@ -9,7 +9,7 @@ import inspect
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -57,8 +57,6 @@ _RANGES: Mapping[str, tuple[float, float]] = {
 }
 """Inclusive limits. Other numbers only have to be finite and not negative."""
 _SWITCH = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
-
-# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 
 @functools.cache
@@ -140,7 +138,7 @@ def parse_value(field: str, given: object, base: Path = Path()) -> Any:
     if get_origin(kind) is tuple:
         items = cast(list[object], given) if isinstance(given, list) else [given]
         words = [word for item in items for word in re.split(r"[,\s]+", _text(field, item)) if word]
-        return tuple(map(_item_parser(field), words))
+        return tuple(parse_item(field, word) for word in words)
     text = _text(field, given)
     if kind is Path:
         return _path(field, text, base)
@@ -229,16 +227,17 @@ def _number(field: str, kind: Any, text: str) -> float:
     return value
 
 
-def _item_parser(field: str) -> Callable[[str], str]:
+def parse_item(field: str, text: str) -> str:
+    """One item of a setting that is a list. Raises BadInput if it is invalid."""
     if field == "pinned_models":
         from meshinfer.models.catalogue import parse_model_name
 
-        return parse_model_name
+        return parse_model_name(text)
     if field in {"allow_origins", "allow_hosts"}:
         from meshinfer.api.cors import parse_host, parse_origin
 
-        return parse_origin if field == "allow_origins" else parse_host
-    return {"peers": _peer, "gpus": _gpu}.get(field, str)
+        return parse_origin(text) if field == "allow_origins" else parse_host(text)
+    return {"peers": _peer, "gpus": _gpu}.get(field, str)(text)
 
 
 def _gpu(text: str) -> str:

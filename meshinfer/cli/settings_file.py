@@ -16,6 +16,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.settings import SECRETS, field_named, is_share, parse_value, share_settings, shown_name
 from meshinfer.config import Settings, default_home
 from meshinfer.system.files import write_atomically
+from meshinfer.transport.home_lock import make_home
 
 if TYPE_CHECKING:
     from tomlkit import TOMLDocument
@@ -136,8 +137,6 @@ def forget(home: Path, name: str) -> bool:
 def _edited(home: Path) -> Generator[TOMLDocument]:
     import filelock
     import tomlkit
-
-    from meshinfer.transport.home_lock import make_home
 
     make_home(home)
     path = home / FILE_NAME

@@ -17,6 +17,7 @@ import logging
 import queue
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,6 +27,7 @@ from rich.text import Text
 
 from meshinfer.base.errors import BadInput, only_error_in
 from meshinfer.base.units import format_bytes
+from meshinfer.cli.agent_client import given
 from meshinfer.cli.join import print_invitation, warn_of_wsl_nat
 from meshinfer.cli.options import (
     HomeOption,
@@ -41,6 +43,7 @@ from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals
+from meshinfer.transport.home_lock import agent_runs
 
 if TYPE_CHECKING:
     import trio
@@ -63,186 +66,170 @@ _HARD_END_SECONDS = 90.0
 """Time from the signal until the agent is killed. Leaving has its own time limits: 48 s for responses, seats and the
 goodbye, 3 s for HTTP, a few seconds for runners."""
 
-_IDENTITY, _NETWORK, _API, _MACHINE = "Identity and access", "Network", "HTTP API", "This machine"
+_identity_option = partial(typer.Option, rich_help_panel="Identity and access")
+_network_option = partial(typer.Option, rich_help_panel="Network")
+_api_option = partial(typer.Option, rich_help_panel="HTTP API")
+_machine_option = partial(typer.Option, rich_help_panel="This machine")
 
 
 def up(
     home: HomeOption = None,
     name: Annotated[
         str,
-        typer.Option(
+        _identity_option(
             "--name",
             metavar="NAME",
             show_default="the host name",
-            rich_help_panel=_IDENTITY,
             help="This node's name for display.",
         ),
     ] = "",
     mesh_key_file: Annotated[
         Path | None,
-        typer.Option(
+        _identity_option(
             "--mesh-key-file",
             metavar="FILE",
             exists=True,
             dir_okay=False,
-            rich_help_panel=_IDENTITY,
             help="A file with a join code, for automated deployments (also: MESHINFER_JOIN_CODE).",
         ),
     ] = None,
     open_mesh: Annotated[
         bool,
-        typer.Option(
-            "--open", rich_help_panel=_IDENTITY, help="Anyone in the network may join. For isolated networks only."
-        ),
+        _identity_option("--open", help="Anyone in the network may join. For isolated networks only."),
     ] = False,
     port: Annotated[
         int | None,
-        typer.Option(
+        _network_option(
             "--port",
             metavar="PORT",
             min=0,
             max=65535,
-            rich_help_panel=_NETWORK,
             help="Port for other agents. 0: any free port.",
             show_default=str(_DEFAULTS.listen_port),
         ),
     ] = None,
     peer: Annotated[
         list[str] | None,
-        typer.Option(
+        _network_option(
             "--peer",
             metavar="HOST:PORT",
-            rich_help_panel=_NETWORK,
             help="Address of another agent, for networks that filter multicast. One is enough. Can be repeated.",
         ),
     ] = None,
     no_discovery: Annotated[
         bool,
-        typer.Option(
+        _network_option(
             "--no-discovery",
-            rich_help_panel=_NETWORK,
             help="Do not announce this node on the LAN, and do not look for others.",
         ),
     ] = False,
     loopback: Annotated[
         bool,
-        typer.Option(
+        _network_option(
             "--loopback",
-            rich_help_panel=_NETWORK,
             help="Use loopback addresses too. For several agents on one machine.",
         ),
     ] = False,
     trust_lan: Annotated[
         bool,
-        typer.Option(
+        _network_option(
             "--trust-lan",
-            rich_help_panel=_NETWORK,
             help="Nodes that run a model together may exchange activations unencrypted, over MLX's ring or RDMA, if that is "
             "faster. Only where you trust everyone in the network.",
         ),
     ] = False,
     api_host: Annotated[
         str | None,
-        typer.Option(
+        _api_option(
             "--api-host",
             metavar="HOST",
-            rich_help_panel=_API,
             help="Address of the API. Any address except loopback requires an API key.",
             show_default=_DEFAULTS.api_host,
         ),
     ] = None,
     api_port: Annotated[
         int | None,
-        typer.Option(
+        _api_option(
             "--api-port",
             metavar="PORT",
             min=0,
             max=65535,
-            rich_help_panel=_API,
             help="Port of the API. 0: any free port.",
             show_default=str(_DEFAULTS.api_port),
         ),
     ] = None,
     api_key: Annotated[
         str | None,
-        typer.Option(
+        _api_option(
             "--api-key",
             envvar="MESHINFER_API_KEY",
             metavar="KEY",
             show_default=False,
-            rich_help_panel=_API,
             help="API key that clients must send.",
         ),
     ] = None,
     api_without_key: Annotated[
         bool,
-        typer.Option(
+        _api_option(
             "--api-without-key",
-            rich_help_panel=_API,
             help="Allow --api-host without a key. For trusted networks only.",
         ),
     ] = False,
     allow_origin: Annotated[
         list[str] | None,
-        typer.Option(
+        _api_option(
             "--allow-origin",
             parser=web_origin,
             metavar="ORIGIN",
-            rich_help_panel=_API,
             help="Let a desktop app or website use the API, such as app://obsidian.md or http://localhost:3000. Can be "
             "repeated.",
         ),
     ] = None,
     allow_host: Annotated[
         list[str] | None,
-        typer.Option(
+        _api_option(
             "--allow-host",
             parser=host_name,
             metavar="NAME",
-            rich_help_panel=_API,
             help="Another name under which clients on this machine reach the API, such as host.docker.internal from a "
             "container. Can be repeated.",
         ),
     ] = None,
     memory: Annotated[
         str | None,
-        typer.Option(
+        _machine_option(
             "--memory",
             parser=memory_text,
             metavar="SIZE",
             show_default="the available memory minus a tenth, tracked as it changes",
-            rich_help_panel=_MACHINE,
             help="Memory for all models together. A size such as 8GiB is always offered; a share such as 50% is an upper limit.",
         ),
     ] = None,
     context: Annotated[
         int | None,
-        typer.Option(
+        _machine_option(
             "--context",
             metavar="TOKENS",
             min=1,
-            rich_help_panel=_MACHINE,
             help="Tokens of KV cache to reserve per conversation at first. It grows when conversations need more.",
             show_default=str(_DEFAULTS.context_tokens),
         ),
     ] = None,
     concurrency: Annotated[
         int | None,
-        typer.Option(
+        _machine_option(
             "--concurrency",
             metavar="COUNT",
             min=1,
-            rich_help_panel=_MACHINE,
             help="Number of conversations to reserve memory for when a request places its model.",
             show_default=str(_DEFAULTS.concurrency),
         ),
     ] = None,
     activations: Annotated[
         str | None,
-        typer.Option(
+        _machine_option(
             "--activations",
             metavar="exact|auto",
-            rich_help_panel=_MACHINE,
             help="auto: when a request places its model, activations may be sent with less precision over slow links. That "
             "can change tokens.",
             show_default=_DEFAULTS.activations,
@@ -250,43 +237,39 @@ def up(
     ] = None,
     keep_alive: Annotated[
         float | None,
-        typer.Option(
+        _machine_option(
             "--keep-alive",
             parser=time_setting,
             metavar="DURATION",
             show_default="never",
-            rich_help_panel=_MACHINE,
             help="Unload models that this node helps to serve after this time without requests, such as 30m. 0 or -1: never.",
         ),
     ] = None,
     pin: Annotated[
         list[str] | None,
-        typer.Option(
+        _machine_option(
             "--pin",
             parser=model_name,
             metavar="MODEL",
-            rich_help_panel=_MACHINE,
             help="Load this model at the start, and never unload it for lack of requests or memory. Stored for later starts. Can be repeated.",
         ),
     ] = None,
     leave_at_battery: Annotated[
         float | None,
-        typer.Option(
+        _machine_option(
             "--leave-at-battery",
             metavar="PERCENT",
             min=0,
             max=100,
-            rich_help_panel=_MACHINE,
             help="Leave, as with Ctrl-C, when the battery discharges to this level. 0: never.",
             show_default=str(_DEFAULTS.leave_at_battery_percent),
         ),
     ] = None,
     assignments: Annotated[
         list[str] | None,
-        typer.Option(
+        _machine_option(
             "--set",
             metavar="NAME=VALUE",
-            rich_help_panel=_MACHINE,
             help="Any setting that `meshinfer config` lists, such as request_queue_limit=128. Can be repeated.",
         ),
     ] = None,
@@ -307,31 +290,28 @@ def up(
     ] = 0,
     models_dir: Annotated[
         Path | None,
-        typer.Option(
+        _machine_option(
             "--models-dir",
             metavar="DIRECTORY",
             file_okay=False,
             show_default="models in the home",
-            rich_help_panel=_MACHINE,
             help="Where models are stored, for example on an external disk (also: MESHINFER_MODELS).",
         ),
     ] = None,
     gpus: Annotated[
         str | None,
-        typer.Option(
+        _machine_option(
             "--gpus",
             metavar="0,1|all|none",
             show_default="all that CUDA_VISIBLE_DEVICES allows",
-            rich_help_panel=_MACHINE,
             help="NVIDIA GPUs to use, by their numbers or UUIDs in nvidia-smi -L. none: compute on the CPU.",
         ),
     ] = None,
     stay_awake: Annotated[
         bool | None,
-        typer.Option(
+        _machine_option(
             "--stay-awake/--no-stay-awake",
             show_default="on",
-            rich_help_panel=_MACHINE,
             help="Prevent idle sleep while this node serves a request, loads a model or transfers its files (also: MESHINFER_STAY_AWAKE).",
         ),
     ] = None,
@@ -365,8 +345,9 @@ def up(
         "keep_alive_seconds": keep_alive,
         "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *models_to_pin(home, pin or ())])),
     }
-    given = {field: value for field, value in options.items() if value is not None}
-    settings = with_values(dataclasses.replace(stored, **given), [] if memory is None else [f"memory={memory}"])
+    settings = with_values(
+        dataclasses.replace(stored, **given(**options)), [] if memory is None else [f"memory={memory}"]
+    )
     for option, value in (("activations", activations), ("gpus", gpus)):
         try:
             settings = with_values(settings, [] if value is None else [f"{option}={value}"])
@@ -389,7 +370,6 @@ def up(
 def _take_home(settings: Settings, pinned: Sequence[str]) -> None:
     """End an agent that `meshinfer run` started in this home, and store the models of `--pin`."""
     from meshinfer.cli.background import make_way
-    from meshinfer.transport.home_lock import agent_runs
 
     make_way(settings.home)
     if pinned and not agent_runs(settings.home):

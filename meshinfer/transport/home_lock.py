@@ -18,8 +18,6 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import filelock
-
 from meshinfer.base.errors import BadInput
 
 log = logging.getLogger(__name__)
@@ -37,6 +35,8 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
     Raises:
         BadInput: another running agent has locked it, or it is not writable.
     """
+    import filelock  # noqa: PLC0415 - takes 50 ms, and every command imports this module
+
     lock = filelock.FileLock(home / _LOCK, timeout=LOOK_SECONDS)
     make_home(home)
     try:
@@ -80,6 +80,8 @@ def agent_runs(home: Path) -> bool:
     Raises:
         BadInput: this user has no access to it.
     """
+    import filelock  # noqa: PLC0415 - takes 50 ms, and every command imports this module
+
     lock = filelock.FileLock(home / _LOCK, timeout=0)
     try:
         if not (home / _LOCK).exists():

@@ -19,7 +19,6 @@ from meshinfer.cli import app, background, service
 from meshinfer.mesh import lan_access, responder
 from meshinfer.mesh.key_copies import MAX_WARNING
 from meshinfer.system.local_network import DETACHED_VARIABLE, REFUSED
-from meshinfer.transport import home_lock
 from tests.cli.scripted_agent import ScriptedAgent
 
 LAN = [IPv4Interface("192.168.1.20/24")]
@@ -64,7 +63,7 @@ def test_service_install_reports_a_refusal(
 ) -> None:
     warns(agent, warning)
     monkeypatch.setattr(service, "service_manager", Mock(return_value=Mock(hint="")))
-    monkeypatch.setattr(home_lock, "api_of", lambda _: agent.url)
+    monkeypatch.setattr(service, "api_of", lambda _: agent.url)
 
     done = CliRunner().invoke(app, ["service", "install", "--home", str(tmp_path), "--api-key", "k"])
 

@@ -15,7 +15,6 @@ import json
 import os
 import platform
 import random
-import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -58,6 +57,7 @@ from meshinfer.system.cpu import usable_cores
 from meshinfer.system.host import gpu_api
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import CPU, choose_gpus, cuda_build
+from meshinfer.system.processes import module_command
 from meshinfer.system.signals import kill_trees
 from meshinfer.testing.agent_process import RunningAgent
 from meshinfer.testing.random_model import LlamaShape, token_ids, write_random_model
@@ -217,7 +217,7 @@ class SelfTest:
             f"activations in {'float32' if self._kind == 'cpu' else 'bfloat16'}"
         )
         pull = ("models", "pull", str(source), "--as", MODEL, "--home", str(directory / _FIRST))
-        self._box.run_job("pull", (sys.executable, "-m", "meshinfer.cli", *pull))
+        self._box.run_job("pull", module_command("meshinfer.cli", *pull))
 
     def _measure_speed(self) -> None:
         first = self._agent(_FIRST)
