@@ -43,7 +43,7 @@ from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, observe_versions
-from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, settings_on
+from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, mlx_channels, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,
@@ -53,7 +53,6 @@ from meshinfer.serving.machine.gpu_nodes import (
     wait_for_nodes,
     warn_of_unused,
 )
-from meshinfer.serving.machine.mlx_channels import mlx_channels
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
 from meshinfer.serving.machine.speed_probe import node_probe
 from meshinfer.serving.machine.usable_memory import UsableMemory

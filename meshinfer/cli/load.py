@@ -26,8 +26,8 @@ from meshinfer.cli.options import (
     StrategyOption,
     VerboseOption,
 )
+from meshinfer.cli.progress import loading_text
 from meshinfer.cli.terminal import Steps, err, print_json, printable
-from meshinfer.cli.transfers import loading_text
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -122,8 +122,8 @@ class Loader:
             BadInput: there is none, or it is another model's.
         """
         from meshinfer.cli.bench.agent import Agent
+        from meshinfer.cli.bench.placing import placement_named, read_side
         from meshinfer.cli.bench.report import Report
-        from meshinfer.cli.bench.sides import placement_named, read_side
 
         side = read_side(named)
         if isinstance(side, str):

@@ -26,11 +26,10 @@ from meshinfer.cli.options import (
     home_or_default,
     reads,
 )
-from meshinfer.cli.progress import bars
+from meshinfer.cli.progress import bars, transfer_text
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.shell_completion import known_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
-from meshinfer.cli.transfers import transfer_text
 from meshinfer.transport.home_lock import api_of, make_home, models_of
 
 if TYPE_CHECKING:

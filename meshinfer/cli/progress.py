@@ -1,36 +1,33 @@
-"""Progress bars for long jobs, on standard error, because standard output is for results."""
+"""The progress of long jobs: bars on standard error, and texts for transfers to a node."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    Progress,
-    TaskID,
-    TextColumn,
-    TimeRemainingColumn,
-    TransferSpeedColumn,
-)
-
-from meshinfer.cli.terminal import err
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.cli.agent_client import get
+from meshinfer.cli.terminal import err, printable
 
 if TYPE_CHECKING:
+    from rich.progress import Progress, TaskID
+
     from meshinfer.models import progress as job
 
 
 @contextmanager
 def bars() -> Generator[Callable[[job.Progress], None]]:
     """Show one progress bar per kind of work, for one file after another. Without a terminal, print a line per file."""
-    drawn = Progress(
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        DownloadColumn(binary_units=True),
-        TransferSpeedColumn(),
-        TimeRemainingColumn(),
+    from rich import progress  # noqa: PLC0415 - most commands start without it
+
+    drawn = progress.Progress(
+        progress.TextColumn("{task.description}", markup=False),
+        progress.BarColumn(),
+        progress.DownloadColumn(binary_units=True),
+        progress.TransferSpeedColumn(),
+        progress.TimeRemainingColumn(),
         console=err,
     )
     current: tuple[str, TaskID] | None = None
@@ -67,3 +64,39 @@ def _complete(drawn: Progress, part: tuple[str, TaskID] | None) -> None:
     if part is not None:
         total = drawn.tasks[drawn.task_ids.index(part[1])].total
         drawn.update(part[1], completed=total or 1, total=total or 1)
+
+
+def transfer_text(transfer: dict[str, Any]) -> str:
+    """`31 % of 4.00 GiB, 40.0 MiB/s, 2 min left`."""
+    done, total, rate = transfer["done_bytes"], transfer["total_bytes"], transfer["bytes_per_second"]
+    if not total:
+        return str(transfer["step"])
+    text = f"{done / total:.0%} of {format_bytes(total)}"
+    return f"{text}, {format_bytes(rate)}/s, {format_wait((total - done) / rate)} left" if rate else text
+
+
+def loading_text(instance: dict[str, Any], url: str, api_key: str) -> str:
+    """`loading MODEL · 31% · ben gets 9.42 GiB, 4 min left`. Without a terminal, the line stays the same."""
+    if instance["state"] == "broken":  # the waiting request triggers the repair
+        return f"repairing {instance['model_id']} …"
+    text = f"{instance['state']} {instance['model_id']}"
+    if not err.can_redraw:
+        return f"{text} …"
+    return " · ".join((text, f"{instance['progress']:.0%}", *_last_to_arrive(instance["model_id"], url, api_key)))
+
+
+def _last_to_arrive(model_id: str, url: str, api_key: str) -> list[str]:
+    """The node that will have to wait longest for its files of this model; empty if none is known."""
+    try:
+        transfers = get(url, api_key, "/models").get("transfers", [])
+    except MeshinferError:
+        return []
+    waits = [
+        ((each["total_bytes"] - each["done_bytes"]) / each["bytes_per_second"], each)
+        for each in transfers
+        if each["model_id"] == model_id and each["bytes_per_second"]
+    ]
+    if not waits:
+        return []
+    seconds, last = max(waits, key=lambda wait: wait[0])
+    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}, {format_wait(seconds)} left"]

@@ -15,8 +15,8 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
+from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
-from meshinfer.cli.transfers import transfer_text
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 

@@ -20,8 +20,8 @@ from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
 from meshinfer.cli.load import has_cache_for, is_answering
+from meshinfer.cli.progress import loading_text
 from meshinfer.cli.terminal import Steps, err, out, printable
-from meshinfer.cli.transfers import loading_text
 
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
 _PROGRESS_SECONDS = 0.5

@@ -3,11 +3,10 @@
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.bench.comparing import compare
 from meshinfer.cli.bench.figures import figures_of, percentile, summarise
-from meshinfer.cli.bench.measuring import seed_of
+from meshinfer.cli.bench.measuring import predicted_figures, seed_of
 from meshinfer.cli.bench.points import Point, parse_counts, sweep
-from meshinfer.cli.bench.predicting import figures_of as predicted_figures
+from meshinfer.cli.bench.report import compare
 from tests.cli.bench_reports import answer, report
 
 

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.cli.transfers import loading_text
+from meshinfer.cli.progress import loading_text
 from tests.cli.scripted_agent import ScriptedAgent
 
 CHAT = "/v1/chat/completions"

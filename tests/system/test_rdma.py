@@ -8,7 +8,7 @@ import sys
 import ifaddr
 import pytest
 
-from meshinfer.serving.machine.mlx_channels import mlx_channels
+from meshinfer.serving.machine.facts import mlx_channels
 from meshinfer.system.rdma import Port, rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, RING
 

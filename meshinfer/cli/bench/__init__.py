@@ -2,15 +2,12 @@
 
     command     the options, and the order of work
     agent       the agent to measure through; starts one if none runs
-    sides       what `--placement` and `--compare` name: a saved run, or a placement
-    placing     gets the placement that is to be measured onto the mesh, and restores what was there
-    predicting  what the planner expects of a placement, in the same figures
+    placing     finds the placement that is to be measured, loads it, and restores what was there
     requests    sends the requests of one run and collects the time of every token
-    measuring   warm-up, repeated runs and peak memory: one report for each placement
+    measuring   warm-up, repeated runs, predictions and peak memory: one report for each placement
     points      prompt length, output length, concurrency, and sweeps over them (pure)
     figures     times of tokens to tokens per second, percentiles and spread (pure)
-    report      the saved form of a measurement
-    comparing   two reports side by side (pure)
+    report      the saved form of a measurement, and the comparison of two
     tables      reports as tables and bars for a terminal
     svg         reports as a plot in a file (pure)
 

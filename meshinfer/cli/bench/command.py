@@ -17,9 +17,8 @@ from meshinfer.cli.terminal import err, out, print_json
 from meshinfer.system.signals import terminate_as_interrupt
 
 if TYPE_CHECKING:
-    from meshinfer.cli.bench.comparing import Compared
-    from meshinfer.cli.bench.report import Report
-    from meshinfer.cli.bench.sides import Placement
+    from meshinfer.cli.bench.placing import Placement
+    from meshinfer.cli.bench.report import Compared, Report
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -93,8 +92,8 @@ def bench(
     if compare is not None and placement is not None:
         raise typer.BadParameter("--compare names its placements itself", param_hint="--placement")
 
+    from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
-    from meshinfer.cli.bench.sides import read_side
     from meshinfer.cli.model_choice import model_among
 
     names = compare or ((placement,) if placement else ())
@@ -166,9 +165,8 @@ def _measure(
     from meshinfer.cli.agent_lookup import mesh_model
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.measuring import Measurement
-    from meshinfer.cli.bench.placing import Need, workbench
+    from meshinfer.cli.bench.placing import Need, placement_named, workbench
     from meshinfer.cli.bench.requests import check_version
-    from meshinfer.cli.bench.sides import placement_named
 
     api, home, api_key = where
     with agent_for(model, api, home, api_key, tell) as agent:
@@ -192,7 +190,7 @@ def _show(
     *,
     as_json: bool,
 ) -> None:
-    from meshinfer.cli.bench.comparing import compare
+    from meshinfer.cli.bench.report import compare
     from meshinfer.cli.bench.svg import plot as drawn
     from meshinfer.cli.bench.tables import comparison_shown, report_shown
 
@@ -211,12 +209,12 @@ def _show(
 
 
 def _to_json(reports: Sequence[Report], compared: tuple[Compared, ...]) -> dict[str, Any]:
-    from meshinfer.cli.bench import comparing, report
+    from meshinfer.cli.bench import report
 
     if len(reports) == 1:
         return report.to_json(reports[0])
     a, b = map(report.to_json, reports)
-    return {"a": a, "b": b, "compared": comparing.to_json(compared)}
+    return {"a": a, "b": b, "compared": report.comparison_to_json(compared)}
 
 
 def _write(path: Path, content: str | dict[str, Any]) -> None:

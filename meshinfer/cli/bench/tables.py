@@ -10,9 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from meshinfer.base.units import format_bytes, format_seconds
-from meshinfer.cli.bench.comparing import Compared
 from meshinfer.cli.bench.figures import Summary
-from meshinfer.cli.bench.report import Measured, Report
+from meshinfer.cli.bench.report import Compared, Measured, Report
 from meshinfer.cli.plan import route
 from meshinfer.cli.terminal import printable, with_home
 

@@ -37,6 +37,8 @@ from meshinfer.system.processes import (
     Finished,
     last_line,
 )
+from meshinfer.system.rdma import has_rdma
+from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
 log = logging.getLogger(__name__)
 
@@ -234,3 +236,8 @@ def _facts_from(answer: dict[str, Any]) -> EngineFacts:
         kernels=str(answer.get("kernels", "")),
         slow_because=str(answer.get("slow_because", "")),
     )
+
+
+def mlx_channels() -> tuple[ChannelKind, ...]:
+    """MLX's own channels that a tensor group can use here. The ring works everywhere; RDMA needs Thunderbolt ports."""
+    return (RING, JACCL) if has_rdma() else (RING,)
