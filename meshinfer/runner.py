@@ -48,11 +48,7 @@ from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.system.priority import lower_priority
-from meshinfer.system.processes import (
-    MessageSocket,
-    error_line,
-    parent_socket,
-)
+from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.runner_control import (
     AgentMessage,

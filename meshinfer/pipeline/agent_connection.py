@@ -17,9 +17,7 @@ from typing import NoReturn
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.pipeline.counters import RunnerCounters
-from meshinfer.system.processes import (
-    MessageSocket,
-)
+from meshinfer.system.processes import MessageSocket
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage
 

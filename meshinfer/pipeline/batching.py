@@ -16,9 +16,9 @@ A micro-batch of one session may also contain draft tokens for speculative decod
 (`pipeline.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are dropped
 from the KV caches.
 
-The caches exist on every stage. Operations on them are logged here, and the log travels with the next step
-(`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a cache can be changed here while a
-step on it is still on its way.
+For engines that pad batches, each change of a micro-batch is logged, and the log travels with the next step
+(`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a micro-batch can be changed here while a
+step on it is in flight.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class _Prompt:
     """Number of its tokens in the cache."""
     single: int
     """Its cache until its first turn: of one sequence. 0: none."""
-    guesses: bool
+    speculates: bool
     batch: int = 0
     """Its cache from its first turn on: a batch of one."""
 
@@ -86,7 +86,7 @@ class _Row:
     token: int | None
     """Input of its next forward pass. None while that is being sampled."""
     lookup: PromptLookup | None = None
-    guessed: int = 0
+    draft_tokens: int = 0
     """Number of draft tokens in its latest forward pass."""
 
 
@@ -142,13 +142,13 @@ class MicroBatches:
         self._prompts: list[_Prompt] = []
         """The first `prompts_at_once` take turns."""
         self._prompts_at_once = prompts_at_once
-        self._guesses, self._draft = guesses, draft
+        self._speculates, self._draft = guesses, draft
         self._operations: list[CacheOperation] = []
         """Those that no step has carried to the stages yet."""
         self._cache_numbers = itertools.count(1)
         self._passes = 0
         """Number of forward passes so far."""
-        self._read_at = 0
+        self._prefilled_at = 0
         """Number of the latest prefill."""
 
     @property
@@ -183,7 +183,7 @@ class MicroBatches:
             return None
         if self._prompts:
             (prompt,) = self._prompts
-            return (prompt.session, prompt.token_ids) if prompt.guesses else None
+            return (prompt.session, prompt.token_ids) if prompt.speculates else None
         (row,) = (row for each in self._micro_batches for row in each.rows)
         return (row.session, row.lookup.tokens) if row.lookup else None
 
@@ -211,7 +211,7 @@ class MicroBatches:
         if cache is not None:
             self._log("cut", cache.number, rows=(position,))
         self._prompts.append(
-            _Prompt(session, token_ids, position, cache.number if cache else 0, guesses and self._guesses)
+            _Prompt(session, token_ids, position, cache.number if cache else 0, guesses and self._speculates)
         )
 
     def set_aside(self) -> CacheHandle:
@@ -239,10 +239,10 @@ class MicroBatches:
             row.token = tokens[-1]
             if row.lookup:
                 row.lookup.extend(tokens)
-            if wrong := max(0, row.guessed + 1 - len(tokens)):
-                row.position -= wrong
-                self._log("trim", batch.cache, rows=tuple(wrong if each is row else 0 for each in batch.rows))
-            row.guessed = 0
+            if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
+                row.position -= rejected
+                self._log("trim", batch.cache, rows=tuple(rejected if each is row else 0 for each in batch.rows))
+            row.draft_tokens = 0
 
     # --- forward passes -------------------------------------------------------------------------
 
@@ -259,7 +259,7 @@ class MicroBatches:
         With `waited_for_prompt`, only those count that have not run since the latest chunk of a prompt.
         """
         ready = sorted((each for each in self._micro_batches if each.is_ready), key=lambda each: each.ran_at)
-        return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._read_at]
+        return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._prefilled_at]
 
     def ahead(self) -> list[tuple[int, ...]]:
         """The sessions of each `ready` micro-batch whose next forward pass was submitted already."""
@@ -286,18 +286,18 @@ class MicroBatches:
         """The decode step of a `ready` micro-batch. With draft tokens, a sequence has at most `most_tokens`."""
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at = self._next_pass()
-        guess: Sequence[int] = ()
+        draft: Sequence[int] = ()
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
         if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup):
-            guess = lookup.guess()  # with more rows, a step takes longer with each further token
-            if not guess and self._draft and self.count == 1:
-                guess = self._draft(chosen.rows[0].session, lookup.tokens)
-            guess = guess[: most_tokens - 1]
-            chosen.rows[0].guessed = len(guess)
-        rows = tuple((row.session, row.position, 1 + len(guess)) for row in chosen.rows)
-        tokens = [(row.token, *guess) for row in chosen.rows if row.token is not None]
+            draft = lookup.guess()  # with more rows, a step takes longer with each further token
+            if not draft and self._draft and self.count == 1:
+                draft = self._draft(chosen.rows[0].session, lookup.tokens)
+            draft = draft[: most_tokens - 1]
+            chosen.rows[0].draft_tokens = len(draft)
+        rows = tuple((row.session, row.position, 1 + len(draft)) for row in chosen.rows)
+        tokens = [(row.token, *draft) for row in chosen.rows if row.token is not None]
         for row in chosen.rows:
-            row.position += 1 + len(guess)
+            row.position += 1 + len(draft)
             row.token = None
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
 
@@ -312,7 +312,7 @@ class MicroBatches:
 
     def reads_prompt(self) -> None:
         """A step prefills a prompt, perhaps of a sequence that was not inserted yet: micro-batches run before the next one."""
-        self._read_at = self._next_pass()
+        self._prefilled_at = self._next_pass()
 
     def _next_pass(self) -> int:
         self._passes += 1
@@ -369,7 +369,7 @@ class MicroBatches:
         Not together with the last chunk, because a step's operations are applied before it runs.
         """
         for prompt in [prompt for prompt in self._prompts if prompt.position == prompt.last]:
-            lookup = PromptLookup(prompt.token_ids) if prompt.guesses else None
+            lookup = PromptLookup(prompt.token_ids) if prompt.speculates else None
             row = _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup)
             self._add_rows(self._batch_for(row, self._micro_batches), self._batch_of(prompt), [row])
             self._prompts.remove(prompt)

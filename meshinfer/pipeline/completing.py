@@ -1,6 +1,6 @@
 """Completes the prefix cache after a repair, while no client needs the pipeline.
 
-A replaced stage has no caches of earlier conversations, so the next turn of each would wait until that stage has read all
+A replaced stage has no caches of earlier conversations, so the next turn of each would wait until that stage has prefilled all
 of it again. Instead, the first stage opens sessions of its own for the latest conversations, one after another: they are
 recalled like any other, their missing parts are computed (`pipeline.resume`), and then they end. As soon as a client
 opens a session, that one goes first.

@@ -40,7 +40,7 @@ class DraftLength:
 
     def begin(self) -> None:
         """Another session begins."""
-        self._right, self._checked = 1.4, 2.0
+        self._accepted, self._verified = 1.4, 2.0
         self._most = 2
         self._pause, self._paused_until = FIRST_PAUSE_TOKENS, 0
 
@@ -61,8 +61,8 @@ class DraftLength:
 
     def checked(self, guesses: int, right: int) -> None:
         """Record a step's draft tokens (`guesses`) and the accepted ones (`right`). Those after a rejection do not count."""
-        self._right = _WEIGHT * self._right + right
-        self._checked = _WEIGHT * self._checked + min(right + 1, guesses)
+        self._accepted = _WEIGHT * self._accepted + right
+        self._verified = _WEIGHT * self._verified + min(right + 1, guesses)
         self._most = min(MOST_DRAFTED, 2 + 2 * right)
 
     def next(self, position: int) -> int:
@@ -71,15 +71,15 @@ class DraftLength:
             return 0
         plain = statistics.median(self._plain)
         each = sum(statistics.median(times) for times in (self._further, self._drafted) if times)
-        share, tokens = self._right / self._checked, 1.0
+        acceptance_rate, tokens = self._accepted / self._verified, 1.0
         best, most = 0, LEAST_GAIN / plain
-        for guesses in range(1, self._most + 1):
-            tokens += share**guesses
-            rate = tokens / (plain + guesses * each)
+        for count in range(1, self._most + 1):
+            tokens += acceptance_rate**count
+            rate = tokens / (plain + count * each)
             if rate > most:
-                best, most = guesses, rate
+                best, most = count, rate
         if not best:
             self._paused_until = position + self._pause
             self._pause *= PAUSE_FACTOR
-            self._right, self._checked, self._most = 0.7, 1.0, 1
+            self._accepted, self._verified, self._most = 0.7, 1.0, 1
         return best

@@ -3,7 +3,7 @@
 A process of its own follows them (`text.grammar.process`). It starts with the first grammar, or as soon as the model
 is loaded if this node has had grammars for it in the last month: `were_used`.
 
-- To build its vocabulary it holds Python's interpreter lock for 0.5 to 2.5 s (50,000 and 150,000 tokens on two busy
+- To build its vocabulary it holds the GIL for 0.5 to 2.5 s (50,000 and 150,000 tokens on two busy
   cores). In this process no step would run meanwhile, and the first stage would give the pipeline up.
 - It computes what may follow a token while the layers compute the next step.
 
@@ -22,12 +22,7 @@ from typing import Protocol
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.models.formats.filenames import FORMATS_USED
-from meshinfer.system.processes import (
-    Child,
-    MessageSocket,
-    kill_child,
-    start_child,
-)
+from meshinfer.system.processes import Child, MessageSocket, kill_child, start_child
 from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, GRAMMAR_ORDERS, Advance, Allowed, Follow, Forget
 from meshinfer.wire.records import MAX_RECORD_BYTES, UseGrammar
 

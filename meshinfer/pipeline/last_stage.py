@@ -132,10 +132,10 @@ class LastStage:
         if not control.samples:
             return StepAnswer(kept=control.kept)
         if control.has_draft_tokens:
-            return StepAnswer(tuple(self._confirm(rows[0], token_ids[0], logits)))
+            return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits)))
         goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)
-        drawn = self._draw(rows, logits, run_ahead if goes_on else None)
-        return StepAnswer(tuple(self._emit(row, token) for row, token in zip(rows, drawn, strict=True)))
+        samples = self._sample(rows, logits, run_ahead if goes_on else None)
+        return StepAnswer(tuple(self._emit(row, token) for row, token in zip(rows, samples, strict=True)))
 
     def fail_all(self, code: str, what: str) -> None:
         """End every session and tell its origin."""
@@ -147,23 +147,23 @@ class LastStage:
             # gossip, that this instance does not continue.
             self._grammars.clear()
 
-    def _confirm(self, row: _Session, token_ids: Sequence[int], logits: Array) -> Iterator[SampledToken]:
+    def _verify(self, row: _Session, token_ids: Sequence[int], logits: Array) -> Iterator[SampledToken]:
         """Sample the next token, and verify the draft tokens: sample further ones as long as they match.
 
         A token depends only on its logits, seed and index. So all are the same as without draft tokens.
         """
         seen = row.seen
         at_once = self._sampler.waits_for_device and not row.start.has_grammar
-        all_drawn = self._draw_at_once(row, logits) if at_once else None
+        samples = self._sample_at_once(row, logits) if at_once else None
         for index in range(len(token_ids)):
             row.seen = seen[: len(seen) - len(token_ids) + index + 1]
-            drawn = all_drawn[index] if all_drawn else self._draw([row], logits[index : index + 1])[0]
-            token = self._emit(row, drawn)
+            sample = samples[index] if samples else self._sample([row], logits[index : index + 1])[0]
+            token = self._emit(row, sample)
             yield token
             if token.finish or index + 1 == len(token_ids) or token_ids[index + 1] != token.token_id:
                 return
 
-    def _draw_at_once(self, row: _Session, logits: Array) -> list[Sample] | None:
+    def _sample_at_once(self, row: _Session, logits: Array) -> list[Sample] | None:
         """Sample after each token of a speculative step, with one wait for the GPU. None if that fails for some of them."""
         first, count = self._next(row), len(logits)
         inputs = [
@@ -200,7 +200,7 @@ class LastStage:
             raise ProtocolError(f"a row of session {number}", expected="one that has started and not ended")
         return self._sessions[number]
 
-    def _draw(
+    def _sample(
         self, rows: Sequence[_Session], logits: Array, meanwhile: Callable[[Array], None] | None = None
     ) -> list[Sample | MeshinferError]:
         try:
@@ -210,7 +210,7 @@ class LastStage:
                 return [error]
         # The logits of some row are not numbers, or its grammar does not work: sample each row alone, so that only that
         # session fails.
-        return [self._draw([row], logits[index : index + 1])[0] for index, row in enumerate(rows)]
+        return [self._sample([row], logits[index : index + 1])[0] for index, row in enumerate(rows)]
 
     def _next(self, row: _Session) -> SampleInput:
         start = row.start
@@ -227,21 +227,21 @@ class LastStage:
         self.cancel(origin, session_id)
         self._send(origin, SessionFailed(session_id, error.code, str(error)[:2048]))
 
-    def _emit(self, session: _Session, drawn: Sample | MeshinferError) -> SampledToken:
+    def _emit(self, session: _Session, sample: Sample | MeshinferError) -> SampledToken:
         start = session.start
-        if isinstance(drawn, MeshinferError):
-            self._fail(session.key, drawn)
+        if isinstance(sample, MeshinferError):
+            self._fail(session.key, sample)
             del self._sessions[start.number]
             return SampledToken(start.number, 0, "failed")
         finish = ""
-        if drawn.token_id in start.stop_token_ids:
+        if sample.token_id in start.stop_token_ids:
             finish = "stop"
         elif session.is_at_limit:
             finish = "length"
         # Report no cache hits on resume: the cache may be this session's.
         cached_tokens = (session.cached_tokens or 0) if session.index == 0 and not start.resumed else 0
         token = Token(
-            start.session_id, session.index, drawn.token_id, finish, drawn.logprob, drawn.top_logprobs, cached_tokens
+            start.session_id, session.index, sample.token_id, finish, sample.logprob, sample.top_logprobs, cached_tokens
         )
         session.index += 1
         self.tokens += 1
@@ -252,5 +252,5 @@ class LastStage:
             if finish:
                 self._grammars.forget(session.key)
             else:
-                self._grammars.advance(session.key, drawn.token_id)
-        return SampledToken(start.number, drawn.token_id, finish if was_sent else "origin_lost")
+                self._grammars.advance(session.key, sample.token_id)
+        return SampledToken(start.number, sample.token_id, finish if was_sent else "origin_lost")

@@ -12,7 +12,7 @@ Example: the second of three stages was lost after 900 tokens, in the middle of 
     seat 1, new   compute                           compute
     seat 2        skip                              skip
 
-Once every stage stands at the same position, the remaining tokens are an ordinary prompt, which is read in the batch. A
+Once every stage stands at the same position, the remaining tokens are an ordinary prompt, which is prefilled. A
 stage may already hold the last token too, as seat 0 does here, and may be unable to cut it off (a sliding window that
 has wrapped, a recurrent state). Then all stages catch up with it: the last step runs that token and samples the next.
 """

@@ -115,7 +115,7 @@ class FirstStage:
         later_layers = placement.layer_count / placement.seats[0].end - 1
         self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds)
         self._reported_at = 0.0
-        self._completion = CacheBackfill()
+        self._backfill = CacheBackfill()
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         self._drafting = (
@@ -228,7 +228,7 @@ class FirstStage:
         if not self._running and (self._unsent_ends or self._batches.has_operations):
             # No step will follow that could carry this, and the caches must not stay allocated until the next request.
             self._issue(StepControl())
-        elif self._pending.awaits_answer and not self._read_draft():
+        elif self._pending.awaits_answer and not self._prefill_draft():
             self._wait_for_answer()
 
     def _send_next(self) -> bool:
@@ -282,8 +282,8 @@ class FirstStage:
         assert self._drafting is not None
         return self._drafting.guess(number, self._running[number].record, tokens)
 
-    def _read_draft(self) -> bool:
-        """Let the draft model read a part of the only session's text. Returns whether it did."""
+    def _prefill_draft(self) -> bool:
+        """Let the draft model prefill a part of the only session's text. Returns whether it did."""
         if self._drafting is None or (only := self._batches.only) is None or not self._drafting.read(*only):
             return False
         self._pending.may_be_noticed_late()
@@ -297,7 +297,7 @@ class FirstStage:
 
     @property
     def _can_complete(self) -> bool:
-        return not self._running and not self._waiting and self._completion.is_due(self._now())
+        return not self._running and not self._waiting and self._backfill.is_due(self._now())
 
     def _complete_next(self) -> None:
         """Open a session that completes a prefix cache entry."""
@@ -306,7 +306,7 @@ class FirstStage:
             session_id=SessionId(f"{self._numbers:032x}"),
             instance_id=self._load.instance_id,
             epoch=self._load.epoch,
-            token_ids=self._completion.take(),
+            token_ids=self._backfill.take(),
             emitted=0,
             max_new_tokens=1,
             stop_token_ids=(),
@@ -318,7 +318,7 @@ class FirstStage:
     def _admit_waiting(self) -> None:
         for session in [session for session in self._running.values() if self._waiting and session.only_completes]:
             self._end([session.number])
-            self._completion.put_back(session.record.token_ids)
+            self._backfill.put_back(session.record.token_ids)
         while self._waiting and len(self._unsent_starts) < MAX_STARTED:
             if self._preempt_for_begun():
                 continue
@@ -397,7 +397,7 @@ class FirstStage:
         if control.asks_for_kept:
             own = self._stepper.sessions.kept_sequences(MOST_SEQUENCES)
             fitting = [tokens for tokens in answer.kept_sequences if len(tokens) <= self._pool.tokens]
-            self._completion.plan(own, fitting, now)
+            self._backfill.plan(own, fitting, now)
         elif control.recalls:
             self._recalled(control.rows[0], answer.kept)
         elif control.samples:
@@ -418,9 +418,9 @@ class FirstStage:
 
     def _sampled(self, pending: PendingStep, answer: StepAnswer, now: float) -> None:
         rows = pending.control.rows
-        sessions, guesses = [token.session for token in answer.tokens], rows[0][2] - 1
+        sessions, drafts = [token.session for token in answer.tokens], rows[0][2] - 1
         if sessions[: len(rows)] != pending.sessions or (
-            sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows)) or len(sessions) - len(rows) > guesses
+            sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows)) or len(sessions) - len(rows) > drafts
         ):
             raise ProtocolError(
                 f"tokens of {len(answer.tokens)} sessions", expected=f"those of the {len(rows)} sessions in the step"
@@ -429,7 +429,7 @@ class FirstStage:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
         if self._drafting and pending.is_decode:
             is_typical = pending.tells_time and self._batches.only
-            self._drafting.answered(guesses, len(sessions) - 1, now - pending.issued_at if is_typical else None)
+            self._drafting.answered(drafts, len(sessions) - 1, now - pending.issued_at if is_typical else None)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
             token_ids = [token.token_id for token in running if token.session == number]
@@ -497,8 +497,8 @@ class FirstStage:
             if session.only_completes:
                 self._end([number])
                 continue
-            token_ids, guesses = (*session.record.token_ids, *session.generated), session.record.guesses
-            self._batches.insert(number, token_ids, resuming.cache, resuming.plan.position, guesses=guesses)
+            token_ids, speculates = (*session.record.token_ids, *session.generated), session.record.guesses
+            self._batches.insert(number, token_ids, resuming.cache, resuming.plan.position, guesses=speculates)
             del self._resuming[number]
 
     def _send_resume_step(self, number: int) -> None:

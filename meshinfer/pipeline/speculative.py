@@ -1,6 +1,6 @@
 """Speculative decoding with a draft model, at the first stage, for a session that runs alone.
 
-While a step is in flight, the draft model prefills (*reads*) what it lacks of the text: the prompt, and tokens that it did not
+While a step is in flight, the draft model prefills what it lacks of the text: the prompt, and tokens that it did not
 draft. Once it has caught up, it drafts the number of tokens that gives the highest speed (`pipeline.draft_length`).
 """
 
@@ -16,20 +16,20 @@ from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.wire.records import OpenSession
 
 READ_TOKENS = 16
-"""Least number of tokens that it reads at once, if there are as many."""
+"""Least number of tokens that it prefills at once, if there are as many."""
 MOST_READ_TOKENS = 256
 """Memory for longer prefill steps is not reserved for it."""
 READ_SECONDS = 0.05
-"""It reads as many tokens at once as take about this time. More would take less time each, but an answer that arrives
+"""It prefills as many tokens at once as take about this time. More would take less time each, but an answer that arrives
 meanwhile waits longer."""
 LEAST_READ = 8
-"""Fewer are read together with the next draft, so that the time of steps can be measured in between."""
+"""Fewer are prefilled together with the next draft, so that the time of steps can be measured in between."""
 
 
 class Drafting:
     """The draft model of an instance, and the session that it follows.
 
-    `is_alone`: the instance has one stage, whose steps leave no time to read in. The draft model then reads between them.
+    `is_alone`: the instance has one stage, whose steps leave no idle time. The draft model then prefills between them.
     """
 
     def __init__(self, draft: Drafter, *, is_alone: bool) -> None:
@@ -37,14 +37,14 @@ class Drafting:
         self._draft, self._is_alone = draft, is_alone
         self._length = DraftLength()
         self._session = 0
-        self._read_tokens = READ_TOKENS
-        """Number of tokens that it reads at once now."""
-        self._guessed = 0
+        self._chunk_tokens = READ_TOKENS
+        """Number of tokens that it prefills at once now."""
+        self._in_flight = 0
         """Number of its draft tokens in the step in flight."""
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
-        """Read a part of the session's text, if there is enough to read. Returns whether it did."""
-        if self._guessed:  # its KV cache has these draft tokens, which may be accepted
+        """Prefill a part of the session's text, if enough of it is uncached. Returns whether it did."""
+        if self._in_flight:  # its KV cache has these draft tokens, which may be accepted
             return False
         self._follow(session)
         if self._length.is_paused(len(tokens)) or self._draft.uncached(tokens) < LEAST_READ:
@@ -52,12 +52,12 @@ class Drafting:
         if not self._draft.can_follow(tokens, MOST_DRAFTED):
             return False
         began = time.perf_counter()
-        self._draft.prefill(tokens[:-1], self._read_tokens)  # the last one is needed for the first draft token
+        self._draft.prefill(tokens[:-1], self._chunk_tokens)  # the last one is needed for the first draft token
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
-            self._read_tokens = min(2 * self._read_tokens, MOST_READ_TOKENS)
+            self._chunk_tokens = min(2 * self._chunk_tokens, MOST_READ_TOKENS)
         elif seconds > READ_SECONDS:
-            self._read_tokens = max(self._read_tokens // 2, READ_TOKENS)
+            self._chunk_tokens = max(self._chunk_tokens // 2, READ_TOKENS)
         return True
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
@@ -80,14 +80,14 @@ class Drafting:
 
         began = time.perf_counter()
         try:
-            guesses = self._draft.propose(tokens, min(most, left - 1), how, record.stop_token_ids)
+            drafted = self._draft.propose(tokens, min(most, left - 1), how, record.stop_token_ids)
         except MeshinferError:
             self._length.checked(1, 0)
             return ()
-        if guesses:
-            self._length.drafted(len(guesses), time.perf_counter() - began)
-        self._guessed = len(guesses)
-        return guesses
+        if drafted:
+            self._length.drafted(len(drafted), time.perf_counter() - began)
+        self._in_flight = len(drafted)
+        return drafted
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
         """Whether the draft model may prefill or draft for the session's next step."""
@@ -96,9 +96,9 @@ class Drafting:
 
     def answered(self, guesses: int, right: int, seconds: float | None) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""
-        if self._guessed:
+        if self._in_flight:
             self._length.checked(guesses, right)
-            self._guessed = 0
+            self._in_flight = 0
         if seconds is not None:
             self._length.step_took(guesses, seconds)
 

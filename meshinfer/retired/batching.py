@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import Any
 
 import mlx.core as mx
+from mlx_lm.models.cache import KVCache, RotatingKVCache
 
 from meshinfer.pipeline.batching import CacheHandle, Forward, MicroBatches
 from meshinfer.retired.cache_handles import CacheLog, HandleRow, LoggingHandle
@@ -114,3 +116,14 @@ class Batcher(RotatingMicroBatches):
                 self.sampled(session, token)
         if (forward := self.next_chunk()) is not None:
             self._forward(forward)
+
+
+@property
+def tolerates_padding(self: Any) -> bool:
+    """`Stepper.tolerates_padding`: whether prompts of different length can share a step, the shorter ones padded on the right.
+
+    Keys and values of padding are masked and rolled away. A recurrent state also includes the padding, and the
+    model must undo that. In mlx-lm 0.32.2, nemotron_h does not: of two prompts of 11 and 2 tokens, the second gets
+    wrong tokens without an error.
+    """
+    return all(isinstance(cache, KVCache | RotatingKVCache) for cache in self.stage.make_cache())

@@ -9,7 +9,6 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.buffers import from_bytes
 from meshinfer.engine.mlx.stepping import as_tensors
-from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 
 
@@ -22,4 +21,4 @@ class StepOutputs(StepTensors):
 
 def read(self: ReplayLog, start: int, end: int) -> list[mx.array]:
     """`ReplayLog.read`: the outputs for tokens `[start, end)`, in the form of a step with one row."""
-    return [from_bytes(ArraySpec(each.spec.dtype, each.spec.shape), each.data) for each in self.tensors(start, end)]
+    return [from_bytes(each.spec, each.data) for each in self.tensors(start, end)]

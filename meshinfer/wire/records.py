@@ -99,7 +99,7 @@ class OpenSession:
     client: Annotated[str, sized(0, 64)] = ""
     """Names the program that asks, among those of this origin."""
     guesses: bool = True
-    """Its steps may check guessed tokens. Not for measurements, whose text often repeats itself."""
+    """Whether it may use speculative decoding. Not for measurements, whose text often repeats itself."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,7 +39,7 @@ class GenerateRequest:
     client: str = ""
     """Names the program that asks. Programs whose requests wait for the same instance take turns."""
     guesses: bool = True
-    """Its steps may check guessed tokens."""
+    """Whether it may use speculative decoding."""
 
 
 @dataclass(frozen=True, slots=True)

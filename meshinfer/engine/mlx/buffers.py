@@ -15,7 +15,8 @@ from typing import Any
 import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.mlx.structure import ArraySpec, dtype_name
+from meshinfer.engine.mlx.structure import dtype_name
+from meshinfer.wire.frames import TensorSpec
 
 # Name: (type of the array, type in which its bytes are read, code of the buffer protocol). That protocol has no
 # bfloat16, so 16-bit floats are read as integers.
@@ -32,7 +33,7 @@ DTYPES = tuple(_FORMATS)
 """Types that can be sent on a channel, with MLX's names."""
 
 
-def byte_count(spec: ArraySpec) -> int:
+def byte_count(spec: TensorSpec) -> int:
     """Size of an array with this type and shape.
 
     Raises:
@@ -41,8 +42,8 @@ def byte_count(spec: ArraySpec) -> int:
     return math.prod(spec.shape) * _format(spec.dtype)[0].size
 
 
-def spec_of(array: mx.array) -> ArraySpec:
-    return ArraySpec(dtype_name(array.dtype), tuple(array.shape))
+def spec_of(array: mx.array) -> TensorSpec:
+    return TensorSpec(dtype_name(array.dtype), tuple(array.shape))
 
 
 def to_bytes(array: mx.array) -> memoryview:
@@ -57,7 +58,7 @@ def to_bytes(array: mx.array) -> memoryview:
     return memoryview(flat).cast("B")  # pyright: ignore[reportArgumentType] - arrays have the buffer protocol
 
 
-def from_bytes(spec: ArraySpec, data: bytes | bytearray | memoryview) -> mx.array:
+def from_bytes(spec: TensorSpec, data: bytes | bytearray | memoryview) -> mx.array:
     """Copy `data` into a new array.
 
     Raises:

@@ -135,7 +135,7 @@ class CacheTable:
         self._max_entries = 4 * max_rows + 8
         self._entries: dict[int, Entry] = {}
         self._defers_trims = uses_gpu_path()
-        """Wrong draft tokens are dropped with the next step, instead of waiting for the device once for each layer."""
+        """Rejected draft tokens are dropped with the next step, instead of waiting for the device once for each layer."""
 
     @property
     def count(self) -> int:
@@ -389,7 +389,7 @@ class CacheTable:
         for own in entry.distinct:
             if len(set(counts)) == 1:
                 own.trim(counts[0])
-            else:  # what is wrong becomes padding on the left
+            else:  # rejected tokens become padding on the left
                 own.prepare(right_padding=list(counts))
                 own.finalize()
 

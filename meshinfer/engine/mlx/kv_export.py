@@ -19,10 +19,10 @@ from mlx_lm.models.cache import ArraysCache, KVCache, RotatingKVCache
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.kv_cache import Entry, parts_of
-from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.frames import TensorSpec
 
-Layout = Sequence[Sequence[ArraySpec]]
+Layout = Sequence[Sequence[TensorSpec]]
 """For each of mlx-lm's caches in an `Entry`, its arrays. The number of tokens in them is arbitrary."""
 
 
@@ -72,7 +72,7 @@ def import_entry(entry: Entry, data: bytes, layout: Layout) -> None:
             if shape != expected:
                 raise ProtocolError(f"a KV cache of shape {shape}", expected=str(expected))
             # A CPU computes in float32, a GPU in the model's type.
-            arrays.append(from_bytes(ArraySpec(dtype, shape), content).astype(getattr(mx, spec.dtype)))
+            arrays.append(from_bytes(TensorSpec(dtype, shape), content).astype(getattr(mx, spec.dtype)))
         if type(part) is KVCache:
             part.update_and_fetch(*arrays)
         elif type(part) is RotatingKVCache:

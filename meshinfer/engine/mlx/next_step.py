@@ -23,7 +23,8 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.buffers import byte_count, from_bytes, to_bytes
 from meshinfer.engine.mlx.stage import Cache, Stage
-from meshinfer.engine.mlx.structure import KNOWN_CACHES, ArraySpec
+from meshinfer.engine.mlx.structure import KNOWN_CACHES
+from meshinfer.wire.frames import TensorSpec
 
 
 class NextStep:
@@ -34,7 +35,7 @@ class NextStep:
 
     def __init__(self, stage: Stage, cache: Cache, rows: int) -> None:
         self._saved = _contents(cache)
-        specs = (ArraySpec("int32", (rows, 1)), *stage.carried_shapes(rows, 1))
+        specs = (TensorSpec("int32", (rows, 1)), *stage.carried_shapes(rows, 1))
         self._given = [from_bytes(spec, bytes(byte_count(spec))) for spec in specs]
         mx.eval(self._given)
         # A product is a copy with the same bits; most other operations would share the memory.

@@ -16,9 +16,8 @@ import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.buffers import from_bytes, to_bytes
-from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.pipeline.channel import Channel
-from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, encode_frame
+from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, TensorSpec, encode_frame
 
 if TYPE_CHECKING:
     from meshinfer.engine.mlx.all_reduce import MlxSums
@@ -46,7 +45,7 @@ class RingHop:
         """
         data = b"".join(encode_frame(frame))
         channel.send(Frame(FrameKind.RING, frame.epoch, frame.step, _SIZE.pack(len(data))))
-        array = from_bytes(ArraySpec("uint8", (len(data),)), data)
+        array = from_bytes(TensorSpec("uint8", (len(data),)), data)
         with self._sums.step():
             mx.eval(mx.distributed.send(array, self._sums.group.rank() + 1, group=self._sums.group))
 

@@ -47,22 +47,6 @@ _WHOLE_HISTORY = 2**30
 Processor = Callable[[Any, mx.array], mx.array]
 
 
-class MlxSampler:
-    """`sample_tokens` as an `engine.interface.Sampler`."""
-
-    def __init__(self) -> None:
-        self.waits_for_device = uses_gpu_path()
-
-    def sample(
-        self,
-        logits: mx.array,
-        inputs: Sequence[SampleInput],
-        vocab_size: int,
-        meanwhile: Callable[[mx.array], None] | None = None,
-    ) -> list[Sample]:
-        return sample_tokens(logits, inputs, vocab_size, meanwhile)
-
-
 def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
     """Check that all ids are in the vocabulary.
 
@@ -115,6 +99,15 @@ def sample_tokens(
     if broken or any(not 0 <= result.token_id < size for result in samples):
         raise _not_numbers(broken)
     return samples
+
+
+class MlxSampler:
+    """`sample_tokens` as an `engine.interface.Sampler`."""
+
+    sample = staticmethod(sample_tokens)
+
+    def __init__(self) -> None:
+        self.waits_for_device = uses_gpu_path()
 
 
 def _checked_size(logits: mx.array, inputs: Sequence[SampleInput], vocab_size: int | None) -> int:

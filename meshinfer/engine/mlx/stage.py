@@ -33,7 +33,6 @@ from mlx_lm.models.cache import make_prompt_cache
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.structure import (
     KNOWN_CACHES,
-    ArraySpec,
     NotSplittable,
     Structure,
     arrays_in,
@@ -42,6 +41,7 @@ from meshinfer.engine.mlx.structure import (
     layers_of,
     override_call,
 )
+from meshinfer.wire.frames import TensorSpec
 
 Cache = list[Any]
 """mlx-lm's caches, one per entry of the model's cache list. Entries of other stages alias this stage's or shadows."""
@@ -103,7 +103,7 @@ class Stage:
     def is_last(self) -> bool:
         return self.end == self.structure.layer_count
 
-    def carried_shapes(self, batch: int, length: int) -> tuple[ArraySpec, ...]:
+    def carried_shapes(self, batch: int, length: int) -> tuple[TensorSpec, ...]:
         """Type and shape of each array that this stage receives for a step of `batch` rows of `length` tokens.
 
         The previous stage may send another float type, the one in which it computes. Such arrays are converted.

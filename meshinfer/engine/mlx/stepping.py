@@ -22,7 +22,7 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.interface import Activations, CacheSize, MemoryReading
+from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.activations import decode_activations, encode_activations
 from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
@@ -36,7 +36,6 @@ from meshinfer.engine.mlx.memory import read_memory
 from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
-from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.engine.mlx.tensor_group import Exchange
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
@@ -44,7 +43,7 @@ from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.placement import ChannelKind
-from meshinfer.wire.frames import Tensor, TensorSpec
+from meshinfer.wire.frames import Tensor
 from meshinfer.wire.steps import StepControl
 
 _STEPS_PER_CLEARING = 512
@@ -63,8 +62,8 @@ class Stepper(PipelineStage):
         self.can_batch = stage.structure.batches
         self.can_speculate = all(type(cache) is KVCache for cache in stage.make_cache())
         carried = stage.structure.carried_arrays
-        self.inputs = [Activations(array.axes) for array in carried[stage.start]]
-        self.outputs = [] if stage.is_last else [Activations(array.axes) for array in carried[stage.end]]
+        self.inputs = carried[stage.start]
+        self.outputs = () if stage.is_last else carried[stage.end]
         super().__init__(max_rows=max_rows, max_tokens=max_tokens, context_tokens=context_tokens)
         self.caches = CacheTable(stage, max_rows)
         self.group = seat.group
@@ -86,18 +85,6 @@ class Stepper(PipelineStage):
         self._captured = CapturedSteps(stage, has_results=self.leads)
 
     @property
-    def tolerates_padding(self) -> bool:
-        """Whether prompts of different length can share a step, the shorter ones padded on the right.
-
-        Only tests and programs for earlier releases read this: a first stage prefills one prompt in each step.
-
-        Keys and values of padding are masked and rolled away. A recurrent state also includes the padding, and the
-        model must undo that. In mlx-lm 0.32.2, nemotron_h does not: of two prompts of 11 and 2 tokens, the second gets
-        wrong tokens without an error (see test_pipeline_batching).
-        """
-        return all(isinstance(cache, KVCache | RotatingKVCache) for cache in self.stage.make_cache())
-
-    @property
     def cache_bytes(self) -> int:
         return self.caches.size_bytes
 
@@ -115,7 +102,7 @@ class Stepper(PipelineStage):
         return as_tensors(encode_activations(arrays, encoding))
 
     def from_tensors(self, tensors: Sequence[Tensor]) -> tuple[mx.array, ...]:
-        return decode_activations([from_bytes(ArraySpec(t.spec.dtype, t.spec.shape), t.data) for t in tensors])
+        return decode_activations([from_bytes(t.spec, t.data) for t in tensors])
 
     def release_buffers(self) -> None:
         mx.clear_cache()
@@ -317,10 +304,7 @@ class Stepper(PipelineStage):
 
 def as_tensors(arrays: Sequence[mx.array]) -> tuple[Tensor, ...]:
     """Evaluated arrays as the tensors of a frame. Contiguous arrays are not copied."""
-    specs = [spec_of(array) for array in arrays]
-    return tuple(
-        Tensor(TensorSpec(spec.dtype, spec.shape), to_bytes(array)) for spec, array in zip(specs, arrays, strict=True)
-    )
+    return tuple(Tensor(spec_of(array), to_bytes(array)) for array in arrays)
 
 
 def _sizes(cache: Any) -> list[CacheSize]:

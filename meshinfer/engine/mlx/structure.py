@@ -27,7 +27,9 @@ from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import CacheList, make_prompt_cache
 
 from meshinfer.base.errors import BadInput
+from meshinfer.engine.interface import Activations
 from meshinfer.engine.mlx.graph import LazyGraph
+from meshinfer.wire.frames import TensorSpec
 
 Slot = int | str
 """An argument of a layer's call: its position or keyword."""
@@ -43,28 +45,17 @@ class NotSplittable(BadInput):
     """This model or this range of layers cannot be a stage."""
 
 
-@dataclass(frozen=True, slots=True)
-class ArraySpec:
-    """Type and shape of an array."""
-
-    dtype: str
-    """MLX's name, such as `float32`, `bfloat16` or `float16`."""
-    shape: tuple[int, ...]
-
-
 Axis = int | Literal["batch", "length", "batch*length"]
 
 
 @dataclass(frozen=True, slots=True)
-class CarriedArray:
-    """An array that goes from one stage to the next, for any batch and length."""
+class CarriedArray(Activations):
+    """An array that goes from one stage to the next, with its type."""
 
-    axes: tuple[Axis, ...]
     dtype: mx.Dtype
 
-    def spec(self, batch: int, length: int) -> ArraySpec:
-        sizes: dict[Axis, int] = {"batch": batch, "length": length, "batch*length": batch * length}
-        return ArraySpec(dtype_name(self.dtype), tuple(sizes.get(axis, 0) or int(axis) for axis in self.axes))
+    def spec(self, batch: int, length: int) -> TensorSpec:
+        return TensorSpec(dtype_name(self.dtype), self.shape(batch, length))
 
 
 @dataclass(frozen=True, slots=True)

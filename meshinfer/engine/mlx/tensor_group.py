@@ -93,7 +93,7 @@ def shard(model: nn.Module, group: TensorGroup) -> dict[str, Division]:
     Raises:
         NotSplittable: mlx-lm cannot divide the model by this number of ranks.
     """
-    _take_over_sums()
+    _patch_all_reduce()
     sharded: Any = model
     inside = {id(array) for layer in layers_of(model) for _, array in _parameters(layer)}
     matrices = {id(array): (name, array) for name, array in _parameters(model) if id(array) in inside}
@@ -163,7 +163,7 @@ def dividing_heads(model: nn.Module) -> list[nn.Module]:
     return [module for module in model.modules() if id(module) not in inside and "sharding_group" in vars(module)]
 
 
-def _take_over_sums() -> None:
+def _patch_all_reduce() -> None:
     """Let the functions that sharded layers call accept a `TensorGroup`, too, and those that shard them GGUF's blocks."""
     if mx.distributed.all_sum is _all_sum:
         return

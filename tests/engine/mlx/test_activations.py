@@ -16,7 +16,6 @@ from meshinfer.engine.mlx.activations import decode_activations, encode_activati
 from meshinfer.engine.mlx.buffers import from_bytes
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.stepping import as_tensors
-from meshinfer.engine.mlx.structure import ArraySpec
 from meshinfer.topology.activation_encoding import BLOCK, ActivationEncoding, encoded_bytes_per_element
 
 SHAPES = [(1, 1, 1), (2, 3, 31), (1, 5, 32), (3, 1, 33), (2, 2, 2, 70), (7,), (2, 0, 32)]
@@ -26,7 +25,7 @@ LOSSY: Sequence[ActivationEncoding] = ("bf16", "int8")
 def transferred(arrays: Sequence[mx.array], encoding: ActivationEncoding) -> tuple[mx.array, ...]:
     """The arrays as the next stage gets them."""
     tensors = as_tensors(encode_activations(arrays, encoding))
-    return decode_activations([from_bytes(ArraySpec(t.spec.dtype, t.spec.shape), t.data) for t in tensors])
+    return decode_activations([from_bytes(t.spec, t.data) for t in tensors])
 
 
 def error(one: mx.array, other: mx.array) -> float:
