@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -67,8 +66,7 @@ class Connector:
             wanted, connected = self._wanted(), self._transport.peers()
             for dial in self.plan.due(wanted, connected, now):
                 nursery.start_soon(self._dial, dial, name=f"dial {dial.node or dial.addresses[0]}")
-            wakeup = self.plan.next_wakeup(wanted, connected, now)
-            with trio.move_on_at(wakeup) if wakeup < math.inf else trio.CancelScope():
+            with trio.move_on_at(self.plan.next_wakeup(wanted, connected, now)):
                 await watch.changed()
 
     def reconsider(self) -> None:

@@ -127,8 +127,8 @@ class DialPlan:
     def due(self, wanted: Wanted, connected: Collection[NodeId], now: float) -> list[Dial]:
         """The attempts to start now. Call `ended` for every `Dial` that this method or `redial` returns."""
         dials: list[Dial] = []
-        for seed, node in self._seeds.items():
-            if seed not in self._busy and (node is None or node not in connected) and self._may_try(seed, now):
+        for seed in self.unreached_seeds(connected):
+            if seed not in self._busy and self._may_try(seed, now):
                 self._busy.add(seed)
                 dials.append(Dial(None, (seed,)))
         dials += self._due_among(wanted.neighbours, connected, now, len(wanted.neighbours))
@@ -161,9 +161,7 @@ class DialPlan:
             if node not in connected and node not in self._busy
             for address in self._addresses.get(node, ())
         ]
-        waiting += [
-            seed for seed, node in self._seeds.items() if seed not in self._busy and (not node or node not in connected)
-        ]
+        waiting += [seed for seed in self.unreached_seeds(connected) if seed not in self._busy]
         times = (self._back_offs[address].not_before for address in waiting if address in self._back_offs)
         return min((time for time in times if time > now), default=float("inf"))
 
@@ -177,9 +175,7 @@ class DialPlan:
         if len(self._proven) > MAX_NODES:
             del self._proven[next(iter(self._proven))]
         known = self._addresses.pop(node, {})
-        self._addresses[node] = dict.fromkeys(
-            [address, *(other for other in known if other != address)][:ADDRESSES_PER_NODE], None
-        )
+        self._addresses[node] = dict.fromkeys([*dict.fromkeys([address, *known])][:ADDRESSES_PER_NODE])
 
     def failed(self, address: str, now: float) -> None:
         """No node, or not the expected one, answered at `address`."""

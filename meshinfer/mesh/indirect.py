@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 import trio
 from trio import TaskStatus
@@ -100,8 +101,6 @@ class IndirectProbes:
         reached = False
         # Only neighbours are pinged: a request never makes this node dial or look up another one.
         if target in self._transport.peers():
-            try:
+            with suppress(MeshinferError):
                 reached = await self._transport.call(target, PING, FOR_ANOTHER, PING_SECONDS) == FOR_ANOTHER
-            except MeshinferError:
-                reached = False
         return encode(PingedForYou(reached))

@@ -30,7 +30,7 @@ def plan_within_disks(
     refusals: list[Refusal] = []
     while preview.plans and (lacking := _lacking(card, preview.plans[0].placement, stored)):
         refusals += [_refusal(topology, card, fetch) for fetch in lacking.values()]
-        left = Topology.of((node for node in left.nodes if node.node_id not in lacking), left.links)
+        left = left.without(lacking)
         without = plan(left)
         if not without.plans:
             break

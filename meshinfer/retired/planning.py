@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cost import IN_FLIGHT, ModelWork, StageSpeed, best_micro_batches
 from meshinfer.planning.plan import Plan, Refusal
+from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.speed import LinkSpeed
 
@@ -40,3 +41,7 @@ def tokens_per_second(
 ) -> float:
     """Decode throughput of all sessions together, with the best number of micro-batches up to `in_flight`."""
     return best_micro_batches(model, stages, hops, concurrency, context, in_flight)[1]
+
+
+def without(nodes: frozenset[NodeId], topology: Topology) -> Topology:
+    return topology.without(nodes)

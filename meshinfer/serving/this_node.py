@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import trio
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, UnknownModel
-from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.planning.drafts import with_draft
 from meshinfer.planning.model_card import ModelCard
@@ -161,7 +161,7 @@ class ThisNode:
 
         Raises:
             UnknownModel: no live node has the draft model. PeerLost: the nodes that hold it do not answer.
-            BadInput: it cannot guess for this model.
+            BadInput: it cannot be this model's draft model.
         """
         return with_draft(card, (await self.model_cards.get(ModelId(draft))).card) if draft else card
 
@@ -193,11 +193,16 @@ class ThisNode:
         topology = self.mesh.topology()
         return instances(topology, self.unseen_nodes.strangers(topology, trio.current_time()))
 
+    def instance(self, instance_id: InstanceId, epoch: int | None = None) -> Instance | None:
+        """The instance in its newest epoch. None if it is not in the view, or if that is not the given `epoch`."""
+        found = next((each for each in self.instances() if each.instance_id == instance_id), None)
+        return found if found and epoch in {None, found.epoch} else None
+
     def instances_of(self, model_id: ModelId) -> list[Instance]:
         return [instance for instance in self.instances() if instance.placement.model_id == model_id]
 
     def is_outdated(self, instance: Instance) -> bool:
-        """Whether a pull has replaced its weights. It then only finishes the answers that it has begun."""
+        """Whether a pull has replaced its weights. It then only finishes the responses that it has begun."""
         return self.model_cards.is_replaced(instance.placement)
 
     def is_usable(self, instance: Instance, avoid: Iterable[NodeId] = ()) -> bool:

@@ -6,7 +6,7 @@ The digest covers measurements rounded to two significant digits, so that noise 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, astuple, dataclass
 from functools import cached_property
 from typing import Any
@@ -62,6 +62,9 @@ class Topology:
     @cached_property
     def by_id(self) -> dict[NodeId, NodeCard]:
         return {card.node_id: card for card in self.nodes}
+
+    def without(self, nodes: Collection[NodeId]) -> Topology:
+        return Topology.of((card for card in self.nodes if card.node_id not in nodes), self.links) if nodes else self
 
     def called(self, node: NodeId) -> str:
         """Name of a node for people. If it is not in the mesh: the end of its id (all ids start alike)."""

@@ -112,13 +112,14 @@ async def read_frame(stream: Stream) -> tuple[int, int, bytes]:
         ProtocolError: its length is out of range.
         EOFError: the stream has ended.
     """
-    length, kind, number = _HEADER.unpack(await _read_exactly(stream, _HEADER.size))
+    length, kind, number = _HEADER.unpack(await read_exactly(stream, _HEADER.size))
     if not _LENGTH_COVERS <= length <= _LENGTH_COVERS + _MAX_BODY_BYTES:
         raise ProtocolError(f"a frame of {length} bytes", expected=f"at most {_LENGTH_COVERS + _MAX_BODY_BYTES}")
-    return kind, number, await _read_exactly(stream, length - _LENGTH_COVERS)
+    return kind, number, await read_exactly(stream, length - _LENGTH_COVERS)
 
 
-async def _read_exactly(stream: Stream, count: int) -> bytes:
+async def read_exactly(stream: Stream, count: int) -> bytes:
+    """`count` bytes. Raises EOFError if the stream ends before."""
     received = bytearray()
     while len(received) < count:
         more = await stream.read(count - len(received))
@@ -216,7 +217,7 @@ class CallLine:
             pending = self._pending.get(number)
             if kind == ANSWER:
                 if len(body) > MAX_MESSAGE_BYTES:
-                    raise ProtocolError(f"an answer of {len(body)} bytes", expected=f"at most {MAX_MESSAGE_BYTES}")
+                    raise ProtocolError(f"a reply of {len(body)} bytes", expected=f"at most {MAX_MESSAGE_BYTES}")
                 answer, error = body, None
             elif kind == FAILURE:
                 answer, error = b"", _decode_failure(body)
@@ -300,7 +301,7 @@ class CallServer:
                 frame = await self._frame_for(peer, method, payload, number)
             await outbox.send(frame)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            log.debug("the answer to %s is dropped: %s has disconnected", method, peer)
+            log.debug("the reply to %s is dropped: %s has disconnected", method, peer)
         finally:
             self._accepted[peer] -= 1
             if not self._accepted[peer]:
@@ -326,9 +327,7 @@ class CallServer:
         self.served += 1
         answer = await handler(peer, payload)
         if len(answer) > MAX_MESSAGE_BYTES:
-            raise ProtocolError(
-                f"an answer of {len(answer)} bytes to {method}", expected=f"at most {MAX_MESSAGE_BYTES}"
-            )
+            raise ProtocolError(f"a reply of {len(answer)} bytes to {method}", expected=f"at most {MAX_MESSAGE_BYTES}")
         return answer
 
 

@@ -21,8 +21,9 @@ from __future__ import annotations
 
 import secrets
 import struct
-from typing import Literal, Protocol
+from typing import Literal
 
+from meshinfer.transport.calls import Stream, read_exactly
 from meshinfer.transport.mesh_key import MeshKey
 
 VERSION = 1
@@ -34,19 +35,11 @@ _PURPOSE = b"membership"
 Role = Literal["dialler", "acceptor"]
 
 
-class EncryptedStream(Protocol):
-    """The encrypted connection. `read` may return fewer than `n` bytes, and returns none at the end."""
-
-    async def read(self, n: int | None = None) -> bytes: ...
-
-    async def write(self, data: bytes) -> None: ...
-
-
 class NotProved(Exception):
     """The other side is not a member of this mesh or speaks another version. The text says which."""
 
 
-async def prove_membership(channel: EncryptedStream, key: MeshKey, role: Role, own_id: bytes, peer_id: bytes) -> None:
+async def prove_membership(channel: Stream, key: MeshKey, role: Role, own_id: bytes, peer_id: bytes) -> None:
     """Prove this node's membership to the peer and check the peer's. The caller sets the deadline.
 
     `own_id` and `peer_id` are libp2p peer ids as bytes; `peer_id` is the one that Noise authenticated.
@@ -89,17 +82,14 @@ def _mac(key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> bytes:
     return key.mac(_PURPOSE, bytes([VERSION]), role.encode(), *transcript)
 
 
-async def _check(channel: EncryptedStream, key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> None:
+async def _check(channel: Stream, key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> None:
     mac = await _read_exactly(channel, _MAC_BYTES)
     if not key.proves(mac, _PURPOSE, bytes([VERSION]), role.encode(), *transcript):
         raise NotProved("it names this mesh and does not know its key")
 
 
-async def _read_exactly(channel: EncryptedStream, count: int) -> bytes:
-    received = b""
-    while len(received) < count:
-        more = await channel.read(count - len(received))
-        if not more:
-            raise NotProved("it hung up before it had proved its membership: perhaps it refused ours")
-        received += more
-    return received
+async def _read_exactly(channel: Stream, count: int) -> bytes:
+    try:
+        return await read_exactly(channel, count)
+    except EOFError:
+        raise NotProved("it hung up before it had proved its membership: perhaps it refused ours") from None

@@ -12,23 +12,19 @@ event loop, never wait for weights.
 
 from __future__ import annotations
 
-import secrets
-import socket
-import ssl
 import struct
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from meshinfer.base import threads
-from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.errors import PeerLost, ProtocolError, Refused
 from meshinfer.system.priority import has_low_priority, yield_processor
 from meshinfer.system.sockets import limit_receive_window
 from meshinfer.transport.certificates import Certificate, make_certificate
-from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial
+from meshinfer.transport.channel_server import ChannelServer
+from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial, receive_exactly
 from meshinfer.wire.messages import ChannelOffer
-from meshinfer.wire.runner_control import ExpectChannel
 
 MAX_CHANNELS = 16
 """Nodes that one node serves at once. More would not be faster: they share its network."""
@@ -59,23 +55,11 @@ ReadPiece = Callable[[int], memoryview]
 """Returns the piece with this number. The memory may be reused by the next call. Raises MeshinferError if it cannot."""
 
 
-class PieceServer:
+class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
     """This node's end of all channels: it offers pieces to other nodes, and fetches from them."""
 
     def __init__(self, bind_host: str, certificate: Certificate | None = None) -> None:
-        self._certificate = certificate or make_certificate()
-        self._bind_host = bind_host
-        self._lock = threading.Lock()
-        """Guards everything below."""
-        self._listener: Listener | None = None
-        self._offered: dict[bytes, Callable[[], ReadPiece]] = {}
-        """By token: makes the function that reads pieces for one channel. Oldest first."""
-        self._serving: set[SecureSocket] = set()
-
-    @property
-    def certificate_der(self) -> bytes:
-        """The certificate that this node uses when it dials."""
-        return self._certificate.der
+        super().__init__(bind_host, certificate or make_certificate(), MAX_CHANNELS, 2 * MAX_CHANNELS)
 
     def offer(self, certificate_der: bytes, hosts: tuple[str, ...], reader: Callable[[], ReadPiece]) -> ChannelOffer:
         """Let the holder of this certificate's key request pieces, once. Listens from the first call on.
@@ -89,70 +73,23 @@ class PieceServer:
                 raise Refused(f"{MAX_CHANNELS} nodes fetch from this one already", do="try another one, or again later")
             if self._listener is None:
                 self._listener = Listener(self._bind_host, self._certificate, self._admit)
-            token = secrets.token_bytes(32)
-            self._offered[token] = reader
-            while len(self._offered) > 2 * MAX_CHANNELS:
-                del self._offered[next(iter(self._offered))]
-            listener = self._listener
-        # The role has a meaning for runners only; this listener accepts nothing but requests for pieces.
-        listener.expect(ExpectChannel("activations", 0, certificate_der, token, LAPSE_SECONDS))
-        return ChannelOffer(hosts, listener.port, self._certificate.der, token)
-
-    @property
-    def is_serving(self) -> bool:
-        """Whether another node fetches from this one now."""
-        with self._lock:
-            return bool(self._serving)
-
-    def take(self, connection: socket.socket) -> None:
-        """Handle a connection that arrived at the agent's port."""
-        with self._lock:
-            listener = self._listener
-        if listener is None:
-            connection.close()
-        else:
-            listener.take(connection)
+        return self._offer(certificate_der, hosts, reader, LAPSE_SECONDS)
 
     def dial(self, offer: ChannelOffer) -> PieceChannel:
         """Open an offered channel. Raises as `transport.tls.dial`."""
         return PieceChannel(dial(offer, self._certificate, DIAL_SECONDS))
 
-    def close(self) -> None:
-        """Stop listening, and end all channels to other nodes that fetch from this one."""
-        with self._lock:
-            if self._listener is not None:
-                self._listener.close()
-            for secure in self._serving:
-                secure.shut_down()
-
-    def _admit(self, expected: ExpectChannel, secure: SecureSocket) -> None:
-        with self._lock:
-            reader = self._offered.pop(expected.token, None)
-            if reader is None or len(self._serving) >= MAX_CHANNELS:
-                raise Refused("too many channels at once")
-            self._serving.add(secure)
-        # In a new thread, because the listener counts the current one as a handshake until it returns.
-        threading.Thread(target=self._serve, args=(secure, reader), name="pieces", daemon=True).start()
-
-    def _serve(self, secure: SecureSocket, reader: Callable[[], ReadPiece]) -> None:
-        try:
-            read = reader()
-            secure.send_all(WELCOME, DIAL_SECONDS)
-            tls = secure.for_one_thread(IDLE_SECONDS)
-            while (header := _receive(tls, _COUNT.size)) is not None:
-                (count,) = _COUNT.unpack(header)
-                if not 0 < count <= MAX_PIECES:
-                    raise ProtocolError(f"a request for {count} pieces", expected=f"1 to {MAX_PIECES}")
-                numbers = _receive(tls, 4 * count)
-                for number in struct.unpack(f">{count}I", numbers or b""):
-                    for block in _slices(read(number), has_low_priority()):
-                        tls.sendall(block)
-        except (MeshinferError, OSError, struct.error):  # the dialler notices that the channel has ended
-            pass
-        finally:
-            with self._lock:
-                self._serving.discard(secure)
-            secure.close()
+    def _serve(self, secure: SecureSocket, grant: Callable[[], ReadPiece]) -> None:
+        read = grant()
+        secure.send_all(WELCOME, DIAL_SECONDS)
+        tls = secure.for_one_thread(IDLE_SECONDS)
+        while True:  # ends with PeerLost when the dialler closes the channel
+            (count,) = _COUNT.unpack(receive_exactly(tls.recv_into, _COUNT.size))
+            if not 0 < count <= MAX_PIECES:
+                raise ProtocolError(f"a request for {count} pieces", expected=f"1 to {MAX_PIECES}")
+            for number in struct.unpack(f">{count}I", receive_exactly(tls.recv_into, 4 * count)):
+                for block in _slices(read(number), has_low_priority()):
+                    tls.sendall(block)
 
 
 class PieceChannel:
@@ -227,16 +164,3 @@ def _slices(data: memoryview, yields: bool) -> Iterator[memoryview]:
     for start in range(0, len(data), _SLICE_BYTES):
         yield data[start : start + _SLICE_BYTES]
         yield_processor()
-
-
-def _receive(tls: ssl.SSLSocket, length: int) -> bytes | None:
-    """Exactly `length` bytes; None if the dialler closed the channel before the first one."""
-    data, filled = bytearray(length), 0
-    while filled < length:
-        count = tls.recv_into(memoryview(data)[filled:])
-        if count == 0:
-            if filled:
-                raise PeerLost("the channel was closed in the middle of a request")
-            return None
-        filled += count
-    return bytes(data)

@@ -24,10 +24,8 @@ from __future__ import annotations
 
 import mmap
 import os
-import secrets
 import socket
 import statistics
-import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -38,16 +36,16 @@ from typing import Annotated
 import trio
 
 from meshinfer.base.bounds import between
-from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.errors import PeerLost, ProtocolError, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import KIB, MIB
 from meshinfer.transport.arrivals import Arrival, Arrivals
 from meshinfer.transport.certificates import make_certificate
+from meshinfer.transport.channel_server import ChannelServer
 from meshinfer.transport.tls import WELCOME, Listener, SecureSocket, dial
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Frame, FrameKind, FrameReader, Tensor, TensorSpec, encode_frame
 from meshinfer.wire.messages import ChannelOffer
-from meshinfer.wire.runner_control import ExpectChannel
 
 MESSAGE_BYTES = 4 * KIB
 """The activation of one decode step: 2048 elements of 16 bits."""
@@ -117,30 +115,13 @@ class SendMe:
     byte_count: Annotated[int, between(4, MAX_BURST_BYTES)]
 
 
-class ProbeListener:
+class ProbeListener(ChannelServer[int]):
     """This node's end of all probes: it offers channels to other nodes, and measures over the channels that they offer."""
 
     def __init__(self, bind_host: str) -> None:
-        self._certificate = make_certificate()
-        self._bind_host = bind_host
-        self._lock = threading.Lock()
-        """Guards everything below."""
-        self._allowed: dict[bytes, int] = {}
-        """Token → bytes that its bursts may use, for the offers that were not used yet, oldest first."""
-        self._serving: set[SecureSocket] = set()
+        super().__init__(bind_host, make_certificate(), MAX_SERVED, MAX_OFFERS)
         self._served_bytes = 0
-        self._listener: Listener | None = None
         self._limit = trio.CapacityLimiter(MAX_SERVED)
-
-    @property
-    def certificate_der(self) -> bytes:
-        """The certificate that this node uses when it dials."""
-        return self._certificate.der
-
-    @property
-    def is_serving(self) -> bool:
-        """Whether another node is probing this one now."""
-        return bool(self._serving)
 
     def take_served_bytes(self) -> int:
         """Payload bytes of probes by other nodes since the last call."""
@@ -163,17 +144,7 @@ class ProbeListener:
         try:
             yield
         finally:
-            self._listener.close()
-            with self._lock:
-                for secure in self._serving:
-                    secure.shut_down()
-
-    def take(self, connection: socket.socket) -> None:
-        """Handle a connection that arrived at the agent's port."""
-        if self._listener is None:
-            connection.close()
-        else:
-            self._listener.take(connection)
+            self.close()
 
     def offer(self, certificate_der: bytes, hosts: tuple[str, ...], bulk_bytes: int) -> ChannelOffer:
         """Allow one probe by the holder of this certificate's key.
@@ -184,14 +155,7 @@ class ProbeListener:
         """
         if self._listener is None or not hosts:
             raise Refused("this node cannot be probed now")
-        token = secrets.token_bytes(32)
-        # The role has a meaning for runners only; this listener accepts nothing but probes.
-        self._listener.expect(ExpectChannel("activations", 0, certificate_der, token, LAPSE_SECONDS))
-        with self._lock:
-            self._allowed[token] = bulk_bytes
-            while len(self._allowed) > MAX_OFFERS:
-                del self._allowed[next(iter(self._allowed))]
-        return ChannelOffer(hosts, self._listener.port, self._certificate.der, token)
+        return self._offer(certificate_der, hosts, bulk_bytes, LAPSE_SECONDS)
 
     async def measure(self, peer: NodeId, offer: ChannelOffer, bulk_bytes: int) -> LinkMeasurement:
         """Probe the first of the offer's hosts that answers, in a worker thread.
@@ -219,25 +183,10 @@ class ProbeListener:
 
     # --- being probed ---------------------------------------------------------------------------
 
-    def _admit(self, expected: ExpectChannel, secure: SecureSocket) -> None:
-        with self._lock:
-            allowed = self._allowed.pop(expected.token, None)
-            if allowed is None or len(self._serving) >= MAX_SERVED:
-                raise Refused("too many probes at once")
-            self._serving.add(secure)
-        # In a new thread, because the listener counts the current one as a handshake until it returns.
-        threading.Thread(target=self._serve, args=(secure, allowed), name="probe answers", daemon=True).start()
-
-    def _serve(self, secure: SecureSocket, allowed_bytes: int) -> None:
-        try:
-            secure.send_all(WELCOME, DIAL_SECONDS)
-            _answer(_Wire(secure, time.monotonic() + PROBE_SECONDS), LATENCY_BYTES + allowed_bytes, self._count)
-        except (MeshinferError, OSError, ValueError):  # the dialler reports the failure
-            pass
-        finally:
-            with self._lock:
-                self._serving.discard(secure)
-            secure.close()
+    def _serve(self, secure: SecureSocket, grant: int) -> None:
+        """`grant` is the number of bytes that the bursts may use."""
+        secure.send_all(WELCOME, DIAL_SECONDS)
+        _answer(_Wire(secure, time.monotonic() + PROBE_SECONDS), LATENCY_BYTES + grant, self._count)
 
     def _count(self, byte_count: int) -> None:
         with self._lock:

@@ -444,16 +444,18 @@ def _listen(host: str) -> socket.socket:
 
 
 def _receive_token(secure: SecureSocket, deadline: float) -> bytes:
-    length = _receive_exactly(secure, 1, deadline)[0]
-    return _receive_exactly(secure, length, deadline)
+    def receive(buffer: memoryview) -> int:
+        return secure.recv_into(buffer, max(0.0, deadline - time.monotonic()))
+
+    return receive_exactly(receive, receive_exactly(receive, 1)[0])
 
 
-def _receive_exactly(secure: SecureSocket, count: int, deadline: float) -> bytes:
-    data = bytearray(count)
-    filled = 0
+def receive_exactly(recv_into: Callable[[memoryview], int], count: int) -> bytes:
+    """`count` bytes from a socket's `recv_into`. Raises PeerLost if the connection is closed before."""
+    data, filled = bytearray(count), 0
     while filled < count:
-        received = secure.recv_into(memoryview(data)[filled:], max(0.0, deadline - time.monotonic()))
+        received = recv_into(memoryview(data)[filled:])
         if received == 0:
-            raise PeerLost("the connection was closed before its token arrived")
+            raise PeerLost(f"the connection was closed after {filled} of {count} bytes")
         filled += received
     return bytes(data)

@@ -145,17 +145,11 @@ def best_path(paths: Mapping[str, Path], present: str | None) -> str | None:
     """
     working = {host: path for host, path in paths.items() if path.works}
     measured = {host: path for host, path in working.items() if path.bandwidth_out.value or path.bandwidth_in.value}
-    return _fastest(measured or working, present)
-
-
-def _fastest(paths: Mapping[str, Path], present: str | None) -> str | None:
-    if not paths:
-        return None
-    best = min(sorted(paths), key=lambda host: paths[host].message_seconds())
-    held = paths.get(present) if present is not None else None
-    if held is not None and paths[best].message_seconds() >= SWITCH_SHARE * held.message_seconds():
-        return present
-    return best
+    usable = measured or working
+    best = min(sorted(usable), key=lambda host: usable[host].message_seconds(), default=None)
+    if best is None or present is None or present not in usable:
+        return best
+    return best if usable[best].message_seconds() < SWITCH_SHARE * usable[present].message_seconds() else present
 
 
 class Health:

@@ -102,7 +102,7 @@ class Demand:
     async def _on_wish(self, _peer: NodeId, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
         wish = decode(KeepLoaded, payload)
-        if any(each.instance_id == wish.instance_id for each in self._this_node.instances()):
+        if self._this_node.instance(wish.instance_id):
             self._asked[wish.instance_id] = wish.seconds
         return b""
 
@@ -167,12 +167,8 @@ class Demand:
     async def _add(self, crowded: Instance, instances: Sequence[Instance]) -> None:
         """Have another instance placed on nodes that do not serve this model yet."""
         placement = crowded.placement
-        used = {
-            node
-            for each in instances
-            if each.placement.model_id == placement.model_id
-            for node in each.placement.node_ids
-        }
+        replicas = (each.placement for each in instances if each.placement.model_id == placement.model_id)
+        used = {node for each in replicas for node in each.node_ids}
         if self._this_node.staying() <= used:
             return
         workload = Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)

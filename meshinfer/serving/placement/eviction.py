@@ -374,9 +374,7 @@ class Eviction:
         seconds = idle_seconds()
         if seconds is None:
             return IdleTime(is_idle=False)
-        if method == EVICT:
-            for instance in self._this_node.instances():
-                if instance.instance_id == ref.instance_id:
-                    with trio.CancelScope(shield=True):  # a deletion that reaches only some nodes would be repaired
-                        await self._planner.delete(instance, is_automatic=True)
+        if method == EVICT and (instance := self._this_node.instance(ref.instance_id)):
+            with trio.CancelScope(shield=True):  # a deletion that reaches only some nodes would be repaired
+                await self._planner.delete(instance, is_automatic=True)
         return IdleTime(is_idle=True, seconds=seconds)

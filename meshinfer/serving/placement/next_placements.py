@@ -70,18 +70,14 @@ class NextPlacements:
         troubled = self._failures.troubled(instance_id, now)
         # A request that names the placement itself ignores the back-off.
         backoffs = self._failures.rests(instance_id, now) if ask.placement is None else ()
-        topology = without(silent, self._this_node.mesh.topology())
+        topology = self._this_node.mesh.topology().without(silent)
         for each in {instance_id, *freed}:
             topology = with_memory_of(topology, each)
-        not_backed_off = without(frozenset(backoff.node_id for backoff in backoffs), topology)
+        not_backed_off = topology.without({backoff.node_id for backoff in backoffs})
         # A lease on a node that this node cannot reach takes the whole deadline of a call, and then a new plan.
-        doubtful = (
-            self._this_node.mesh.doubtful()
-            | self._this_node.mesh.out_of_reach()
-            | troubled
-            | frozenset(ask.out_of_reach)
-        )
-        sure = without(doubtful, topology)
+        mesh = self._this_node.mesh
+        doubtful = mesh.doubtful().union(mesh.out_of_reach(), troubled, ask.out_of_reach)
+        sure = topology.without(doubtful)
         refusals: list[Refusal] = []
         # If the old instance works for all other origins, only one that also works for this origin may replace it.
         old_is_usable = old is not None and self._this_node.is_usable(old)
@@ -174,17 +170,10 @@ class NextPlacements:
 
         `stored` has the files that the nodes really have, if `topology` has others.
         """
+        chunk, kept = self._this_node.settings.prefill_chunk_tokens, running.placement if running else None
 
         def plan_on(nodes: Topology) -> Preview:
-            return plan(
-                nodes,
-                card,
-                workload,
-                constraints,
-                may_fetch=True,
-                prefill_chunk_tokens=self._this_node.settings.prefill_chunk_tokens,
-                running=running.placement if running else None,
-            )
+            return plan(nodes, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk, running=kept)
 
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)
@@ -249,12 +238,6 @@ def satisfies(placement: Placement, ask: Place) -> bool:
     # A single stage sends no activations.
     has_encoding = ask.constraints.activations in {"", "auto", placement.activations} or len(placement.stages) == 1
     return allowed and has_layers and has_strategy and has_channel and has_draft and has_encoding and reserves_enough
-
-
-def without(nodes: frozenset[NodeId], topology: Topology) -> Topology:
-    if not nodes:
-        return topology
-    return Topology.of((node for node in topology.nodes if node.node_id not in nodes), topology.links)
 
 
 def with_memory_of(topology: Topology, instance_id: InstanceId) -> Topology:

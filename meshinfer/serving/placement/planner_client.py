@@ -257,13 +257,12 @@ class PlannerClient:
         Raises:
             UnknownInstance: no live node announces it.
         """
-        found = [instance for instance in self._this_node.instances() if instance.instance_id == instance_id]
-        if not found:
+        if (found := self._this_node.instance(instance_id)) is None:
             raise UnknownInstance(
                 f"no instance {instance_id[:64]!r}",
                 expected=f"one of {[i.instance_id for i in self._this_node.instances()] or 'none: nothing is placed'}",
             )
-        return await self._local_planner.delete(found[0], is_automatic=is_automatic)
+        return await self._local_planner.delete(found, is_automatic=is_automatic)
 
 
 def _failure_of(instance: Instance) -> MeshinferError:

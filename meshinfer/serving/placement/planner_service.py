@@ -54,7 +54,6 @@ from meshinfer.serving.placement.next_placements import (
     NextPlacements,
     satisfies,
     with_memory_of,
-    without,
 )
 from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
 from meshinfer.serving.seats.service import LEAVING, SeatService
@@ -165,16 +164,14 @@ class PlannerService:
             except _OldEpochLost:
                 raise
             except NoRoom:
-                for current in self._this_node.instances():
-                    is_old = old is not None and (current.instance_id, current.epoch) == (old.instance_id, old.epoch)
-                    if is_old and self._this_node.is_usable(current):
-                        return _placed(current)  # it works for other origins, and the link of this one may recover
+                current = self._this_node.instance(old.instance_id, old.epoch) if old else None
+                if current and self._this_node.is_usable(current):
+                    return _placed(current)  # it works for other origins, and the link of this one may recover
                 raise
 
     async def fits(self, ask: Place, evicted: Sequence[Instance]) -> bool:
         """Whether there would be a placement for `ask` without the `evicted` instances."""
-        info = await self._this_node.model_cards.get(ask.model_id)
-        card = await self._with_draft(info.card, ask.placement.draft if ask.placement else ask.workload.draft, None)
+        card = await self._card_for(ask)
         replaced = self.replaceable(ask.model_id) if ask.replaces else []
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(ask)[0]
         freed = [each.instance_id for each in (*replaced, *evicted)]
@@ -216,11 +213,11 @@ class PlannerService:
         await self._await_resumed()
         await self._await_blocked_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
-            for old in self._this_node.instances():
-                if (old.instance_id, old.epoch) == (instance.instance_id, instance.epoch) and old.state == "broken":
-                    workload = Workload(old.placement.context_tokens, old.placement.concurrency)
-                    ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
-                    await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)
+            old = self._this_node.instance(instance.instance_id, instance.epoch)
+            if old and old.state == "broken":
+                workload = Workload(old.placement.context_tokens, old.placement.concurrency)
+                ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
+                await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)
 
     async def give_away(self, instance: Instance, leaving: NodeId) -> Placed:
         """Move the seats that `leaving` holds of `instance` to other nodes.
@@ -238,7 +235,7 @@ class PlannerService:
             staying = self._this_node.staying() - {leaving}
             # Other nodes may be leaving at the same time: their seats must move, too.
             to_move = [index for index, seat in enumerate(instance.placement.seats) if seat.node_id not in staying]
-            others = without(silent | {leaving}, with_memory_of(self._this_node.mesh.topology(), instance.instance_id))
+            others = with_memory_of(self._this_node.mesh.topology(), instance.instance_id).without(silent | {leaving})
             plans = await self._candidates.repairs(instance.placement, to_move, others, card)
             preview = await self._candidates.preview(others, card, workload, Constraints.like(instance.placement))
             in_order = sorted([*plans, *preview.plans], key=lambda each: uses_any(each.placement, others.blocked))
@@ -257,8 +254,7 @@ class PlannerService:
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             await trio.lowlevel.checkpoint()
-            present = {(each.instance_id, each.epoch) for each in self._not_deleted(instance.placement.model_id)}
-            is_same = (instance.instance_id, instance.epoch) in present
+            is_same = self._this_node.instance(instance.instance_id, instance.epoch) and not self.is_deleted(instance)
             return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
 
         epoch = instance.epoch + 1
@@ -284,18 +280,16 @@ class PlannerService:
         connected = live & {self._this_node.node_id, *self._this_node.transport.peers()}
         planner = elect(instance.placement.model_id, self._this_node.staying())[:1]
         freed, unconfirmed = await self._calls.tell_all(holders.union(connected, planner), DELETE, deletion)
-        return {node: size for node, size in freed.items() if size or node in holders}, tuple(
-            node for node in unconfirmed if node in holders
-        )
+        reported = {node: size for node, size in freed.items() if size or node in holders}
+        return reported, tuple(node for node in unconfirmed if node in holders)
 
     async def wait_until_in_view(self, placed: Placed) -> Instance | None:
         """The placed instance, as soon as this node sees it; None if it is deleted first, or after `ANNOUNCE_SECONDS`."""
         watch = self._this_node.mesh.changes()
         with trio.move_on_after(ANNOUNCE_SECONDS):
             while not self.is_deleted(placed):
-                for instance in self._this_node.instances():
-                    if instance.instance_id == placed.instance_id and instance.epoch >= placed.epoch:
-                        return instance
+                if (instance := self._this_node.instance(placed.instance_id)) and instance.epoch >= placed.epoch:
+                    return instance
                 await watch.changed()
         return None
 
@@ -324,8 +318,7 @@ class PlannerService:
             NoRoom, BadInput: it cannot be placed, even without `running`. Running instances are unaffected.
         """
         first, *others = running
-        info = await self._this_node.model_cards.get(ask.model_id)
-        card = await self._with_draft(info.card, ask.placement.draft if ask.placement else ask.workload.draft, None)
+        card = await self._card_for(ask)
         freed = tuple(each.instance_id for each in running)
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
@@ -338,9 +331,7 @@ class PlannerService:
         return await self._place_best(first.instance_id, epoch, _fixed_if(ask.is_fixed, candidates), is_repair=True)
 
     async def _plan_and_place(self, ask: Place, instance_id: InstanceId, epoch: int, old: Instance | None) -> Placed:
-        info = await self._this_node.model_cards.get(ask.model_id)
-        wanted = ask.placement.draft if ask.placement else ask.workload.draft
-        card = await self._with_draft(info.card, wanted, None if ask.placement else old)
+        card = await self._card_for(ask, old)
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             found = await self._candidates.best_first(ask, card, instance_id, old, silent)
@@ -351,6 +342,11 @@ class PlannerService:
 
         fixed = _fixed_if(ask.is_fixed or (old is not None and old.placement.is_fixed), candidates)
         return await self._place_best(instance_id, epoch, fixed, is_repair=old is not None)
+
+    async def _card_for(self, ask: Place, old: Instance | None = None) -> ModelCard:
+        """The model's card with the draft model that `ask` names, or else with that of `old`."""
+        card = (await self._this_node.model_cards.get(ask.model_id)).card
+        return await self._with_draft(card, (ask.placement or ask.workload).draft, None if ask.placement else old)
 
     async def _with_draft(self, card: ModelCard, wanted: str, present: Instance | None) -> ModelCard:
         """`card` with the draft model that is `wanted`, else with that of the `present` instance, if its files are left.
@@ -482,8 +478,8 @@ class PlannerService:
                     return Tried(f"{self._this_node.called(node)} is gone", AHEAD, frozenset((node,)))
                 if report is not None and report.state == "failed":
                     return Tried(f"{self._this_node.called(node)}: {report.error}", AHEAD)
-            same = [each for each in self._this_node.instances() if each.instance_id == old.instance_id]
-            if not same or same[0].epoch != old.epoch or same[0].state == "broken":
+            same = self._this_node.instance(old.instance_id, old.epoch)
+            if not same or same.state == "broken":
                 raise Refused(
                     f"instance {old.instance_id} broke, or was replaced or deleted, while its seats were handed over",
                     do="nothing: a repair leaves this node out",

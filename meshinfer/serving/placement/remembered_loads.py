@@ -25,7 +25,6 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
-from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
@@ -86,7 +85,7 @@ class RememberedLoads:
             # The model stays wanted if another instance serves it, or if a pull has replaced this one's weights.
             if deletion.is_automatic and any(
                 each.instance_id != deletion.instance_id or self._this_node.is_outdated(each)
-                for each in self._serving(model_id)
+                for each in self._this_node.instances_of(model_id)
             ):
                 continue
             self._wanted.pop(model_id, None)
@@ -112,9 +111,11 @@ class RememberedLoads:
                 self._changed = trio.Event()
                 await self._changed.wait()
             now, due_at = trio.current_time(), math.inf
-            missing_since = {each: missing_since.get(each, now) for each in self._wanted if not self._serving(each)}
+            missing_since = {
+                each: missing_since.get(each, now) for each in self._wanted if not self._this_node.instances_of(each)
+            }
             for model_id in self._wanted:
-                if any(each.state == "ready" for each in self._serving(model_id)):
+                if any(each.state == "ready" for each in self._this_node.instances_of(model_id)):
                     tried_with.pop(model_id, None)
             for model_id, since in missing_since.items():
                 if now < since + MISSING_SECONDS:
@@ -139,9 +140,6 @@ class RememberedLoads:
             level = logging.WARNING if model_id in self._pinned else logging.INFO
             log.log(level, "%s cannot be loaded yet: %s", model_id, error)
         return True
-
-    def _serving(self, model_id: ModelId) -> list[Instance]:
-        return self._this_node.instances_of(model_id)
 
     def _mesh_state(self, model_id: ModelId) -> Hashable:
         """The mesh state that determines whether the model can be placed."""

@@ -100,8 +100,7 @@ class HandOvers:
         with trio.move_on_after(HAND_OVER_SECONDS):
             await trio.sleep(LEAVERS_SECONDS)
             while True:
-                known = self._this_node.instances()
-                current = next((each for each in known if each.instance_id == instance.instance_id), None)
+                current = self._this_node.instance(instance.instance_id)
                 if current is None or current.state == "broken":
                     return False  # it was deleted, or its repair will leave this node out
                 if own not in current.placement.node_ids:

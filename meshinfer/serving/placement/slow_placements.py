@@ -30,7 +30,7 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
-from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of, without
+from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 
@@ -144,7 +144,7 @@ class SlowPlacements:
         """Once `epoch` is ready, free `old`. Its running responses would otherwise stay on the slow nodes until they end."""
         watch = self._this_node.mesh.changes()
         while True:
-            new = next((each for each in self._this_node.instances() if each.instance_id == old.instance_id), None)
+            new = self._this_node.instance(old.instance_id)
             if new is None or new.epoch < epoch or new.state == "broken":
                 return
             if new.state == "ready":
@@ -161,10 +161,8 @@ class SlowPlacements:
         unmeasured = {each.node_id for each in topology.nodes if not has_speeds(each)}
         replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
         left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
-        workload = Workload(placement.context_tokens, placement.concurrency)
-        preview = await self._candidates.preview(
-            without(left_out, topology), card, workload, Constraints.like(placement)
-        )
+        workload, constraints = Workload(placement.context_tokens, placement.concurrency), Constraints.like(placement)
+        preview = await self._candidates.preview(topology.without(left_out), card, workload, constraints)
         running = predict_placement(placement, topology, card, workload)
         gains = [
             (each, gain(instance, running, each.prediction))

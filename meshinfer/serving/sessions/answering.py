@@ -125,10 +125,9 @@ class Answering:
 
     def _is_resized(self, instance: Instance) -> bool:
         """Whether a larger pool has replaced the instance's epoch, and no node was lost."""
-        return self.this_node.is_reached(instance.placement) and any(
-            each.instance_id == instance.instance_id and each.placement.pool_tokens > instance.placement.pool_tokens
-            for each in self.this_node.instances()
-        )
+        current = self.this_node.instance(instance.instance_id)
+        has_grown = current is not None and current.placement.pool_tokens > instance.placement.pool_tokens
+        return has_grown and self.this_node.is_reached(instance.placement)
 
     async def _end_at_pool_end(self) -> bool:
         """End a response whose pool is full and cannot grow, as at the end of its context. False for other responses."""
@@ -224,7 +223,7 @@ class Answering:
         """Pass tokens on until the response ends; returns why it ended."""
         emitted = self.attempts.log.emitted
         nodes = channels.instance.placement.node_ids
-        # This node communicates with the first stage and to the last one; it need not reach the stages between them.
+        # This node communicates with the first and the last stage; it need not reach the stages between them.
         leads = channels.instance.placement.leads
         ends = {leads[0].node_id, leads[-1].node_id}
         timeout = SILENCE_SECONDS

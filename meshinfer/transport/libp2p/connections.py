@@ -47,6 +47,7 @@ from libp2p.transport.upgrader import TransportUpgrader
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.transport.addresses import with_scopes
+from meshinfer.transport.calls import read_exactly
 from meshinfer.transport.membership_proof import NotProved, prove_membership
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.transport.shared_port import SharedPort
@@ -176,15 +177,9 @@ class Admission(TransportUpgrader):
         itself = "it is this node itself"
         try:
             await secure.write(_OWN_HELLO.pack(self._start, self._listening_port()))
-            received = b""
-            while len(received) < _OWN_HELLO.size:
-                more = await secure.read(_OWN_HELLO.size - len(received))
-                if not more:
-                    return itself
-                received += more
-        except IOException:
+            start, port = _OWN_HELLO.unpack(await read_exactly(secure, _OWN_HELLO.size))
+        except (IOException, EOFError):
             return itself  # disconnected before it sent its number
-        start, port = _OWN_HELLO.unpack(received)
         if start == self._start:
             return itself
         address = raw_conn.get_remote_address()

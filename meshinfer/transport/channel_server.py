@@ -1,0 +1,93 @@
+"""Serves TLS channels that an agent offers to other agents, each in a thread: for link probes and for pieces of files."""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import threading
+from abc import ABC, abstractmethod
+from typing import Generic, TypeVar
+
+from meshinfer.base.errors import MeshinferError, Refused
+from meshinfer.transport.certificates import Certificate
+from meshinfer.transport.tls import Listener, SecureSocket
+from meshinfer.wire.messages import ChannelOffer
+from meshinfer.wire.runner_control import ExpectChannel
+
+Grant = TypeVar("Grant")
+"""What an offer allows its holder to do."""
+
+
+class ChannelServer(ABC, Generic[Grant]):
+    """Serves up to `max_channels` at once, and remembers the latest `max_offers` that are unused."""
+
+    def __init__(self, bind_host: str, certificate: Certificate, max_channels: int, max_offers: int) -> None:
+        self._bind_host, self._certificate = bind_host, certificate
+        self._max_channels, self._max_offers = max_channels, max_offers
+        self._lock = threading.Lock()
+        """Guards everything below."""
+        self._listener: Listener | None = None
+        self._grants: dict[bytes, Grant] = {}
+        """The unused offers by token, oldest first."""
+        self._serving: set[SecureSocket] = set()
+
+    @property
+    def certificate_der(self) -> bytes:
+        """The certificate that this node uses when it dials."""
+        return self._certificate.der
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether another node has a channel open now."""
+        return bool(self._serving)
+
+    def take(self, connection: socket.socket) -> None:
+        """Handle a connection that arrived at the agent's port."""
+        if self._listener is None:
+            connection.close()
+        else:
+            self._listener.take(connection)
+
+    def close(self) -> None:
+        """Stop listening, and end all channels that are being served."""
+        with self._lock:
+            if self._listener is not None:
+                self._listener.close()
+            for secure in self._serving:
+                secure.shut_down()
+
+    @abstractmethod
+    def _serve(self, secure: SecureSocket, grant: Grant) -> None:
+        """Send the welcome, and serve one channel until it ends."""
+
+    def _offer(
+        self, certificate_der: bytes, hosts: tuple[str, ...], grant: Grant, lapse_seconds: float
+    ) -> ChannelOffer:
+        assert self._listener is not None
+        token = secrets.token_bytes(32)
+        # The role has a meaning for runners only; this listener accepts one kind of channel.
+        self._listener.expect(ExpectChannel("activations", 0, certificate_der, token, lapse_seconds))
+        with self._lock:
+            self._grants[token] = grant
+            if len(self._grants) > self._max_offers:
+                del self._grants[next(iter(self._grants))]
+        return ChannelOffer(hosts, self._listener.port, self._certificate.der, token)
+
+    def _admit(self, expected: ExpectChannel, secure: SecureSocket) -> None:
+        with self._lock:
+            grant = self._grants.pop(expected.token, None)
+            if grant is None or len(self._serving) >= self._max_channels:
+                raise Refused("too many channels at once")
+            self._serving.add(secure)
+        # In a new thread, because the listener counts the current one as a handshake until it returns.
+        threading.Thread(target=self._run, args=(secure, grant), name=type(self).__name__, daemon=True).start()
+
+    def _run(self, secure: SecureSocket, grant: Grant) -> None:
+        try:
+            self._serve(secure, grant)
+        except (MeshinferError, OSError, ValueError):  # the dialler notices that the channel has ended, and reports it
+            pass
+        finally:
+            with self._lock:
+                self._serving.discard(secure)
+            secure.close()
