@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -17,14 +18,19 @@ from meshinfer.base.errors import NoRoom, ProtocolError
 from meshinfer.renamed import resolve
 from meshinfer.system import async_processes
 from meshinfer.system.processes import (
+    PIPE,
     SOCKET_ARGUMENT,
     MessageSocket,
     error_line,
     last_line,
     reported_error,
+    run_tool,
+    run_watched,
     start_child,
+    tool_output,
     without_secrets,
 )
+from meshinfer.system.signals import kill_trees
 
 LIMIT = 2**24
 LARGE = bytes(range(256)) * 8192
@@ -149,3 +155,38 @@ def test_only_the_named_secrets_are_kept(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("HF_TOKEN", "x")
     monkeypatch.setenv("MESHINFER_API_KEY", "x")
     assert without_secrets(keep={"HF_TOKEN"}).keys() - without_secrets().keys() == {"HF_TOKEN"}
+
+
+def test_a_tool_gets_no_secrets_and_stays_in_our_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHINFER_JOIN_CODE", "secret")
+    done = run_tool(["sh", "-c", 'echo "code=$MESHINFER_JOIN_CODE"; exit 3'])
+    assert (done.returncode, done.stdout) == (3, "code=\n")
+    assert int(run_tool([sys.executable, "-Sc", "import os; print(os.getsid(0))"]).stdout) == os.getsid(0)
+
+
+def test_a_tool_that_hangs_is_killed() -> None:
+    with pytest.raises(TimeoutError):
+        run_tool(["sleep", "600"], 0.01)
+
+
+def test_a_missing_or_failing_tool_reports_nothing(tmp_path: Path) -> None:
+    assert tool_output("echo", "on") == "on\n"
+    assert tool_output("sh", "-c", "echo usage; exit 1") == ""
+    assert tool_output(str(tmp_path / "missing")) == ""
+
+
+def test_a_watched_job_may_print_more_than_a_pipe_holds() -> None:
+    script = "head -c 5000000 /dev/zero; printf '\\nresult\\n'; echo warning >&2"
+    done = run_watched(["sh", "-c", script], 600, "printing", lambda: None, do="wait")
+    assert (done.returncode, last_line(done.stdout), done.stderr) == (0, b"result", b"warning\n")
+    assert len(done.stdout) < 5_000_000
+
+
+def test_killing_a_tree_ends_the_descendants() -> None:
+    process, _ = start_child(["sh", "-c", "sleep 600 & echo started; wait"], stdout=PIPE)
+    assert process.stdout is not None
+    with process.stdout as output:
+        assert output.readline() == b"started\n"
+        kill_trees(process)
+        assert output.read() == b""  # the grandchild held the pipe open
+    assert process.returncode is not None
