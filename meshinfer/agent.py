@@ -86,7 +86,7 @@ from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.messages import ChannelOffer, HubModel, ModelInfo
 
 SWITCH_SECONDS = 0.0005
-"""How long another thread may keep Python's interpreter lock while the event loop waits for it. The loop needs the lock again
+"""How long another thread may keep the GIL while the event loop waits for it. The loop needs the lock again
 after each system call. With Python's 5 ms, a thread that parses a long request delays every step of the loop by 20 to 40 ms.
 """
 DIAL_SECONDS = 3.0
@@ -103,15 +103,15 @@ LOOK_AROUND_SECONDS = 2.0
 this.
 """
 LEAVE_SECONDS = 45.0
-"""Time limit for loading this node's seats elsewhere and ending its own answers. A second Ctrl-C skips the wait."""
+"""Time limit for loading this node's seats elsewhere and finishing its own responses. A second Ctrl-C skips the wait."""
 GOODBYE_SECONDS = 3.0
-"""Time limit for announcing the departure: one message to each neighbour, without waiting for answers. This is only
+"""Time limit for announcing the departure: one message to each neighbour, without waiting for replies. This is only
 reached on a machine that swaps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """What the user is told when the agent has started."""
+    """What to show the user when the agent has started."""
 
     node_id: NodeId
     name: str
@@ -256,7 +256,7 @@ async def run_agent(
                 nursery.start_soon(serving.run, name="serving")
                 nursery.start_soon(backend.pulls.run, name="pulls")
                 nursery.start_soon(spreading.run, name="shares")
-                nursery.start_soon(_look_around, own_card, store, parts, transfers, mesh.topology, name="look around")
+                nursery.start_soon(_refresh_card, own_card, store, parts, transfers, mesh.topology, name="refresh card")
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
                 nursery.start_soon(keep_renewed, store, name="older models")
                 nursery.start_soon(speed_probe.run, name="speed probe")
@@ -307,11 +307,11 @@ async def run_agent(
                     if on_change is not None:
                         nursery.start_soon(_report_changes, mesh, on_change, name="changes")
                     # Until here, cancelling ends the agent at once. From here on it only starts the departure: the
-                    # services keep running while seats are handed over, answers end and the departure is announced.
+                    # services keep running while seats are handed over, responses end and the departure is announced.
                     nursery.cancel_scope.shield = True
                     await asked.wait()
                     await _leave(serving, mesh, name)
-                    close.set()  # the HTTP server first sends the rest of the last answers
+                    close.set()  # the HTTP server first sends the rest of the last responses
                 nursery.cancel_scope.cancel()
             outer.cancel_scope.cancel()
 
@@ -351,7 +351,7 @@ async def _ask_to_leave_on_low_battery(percent: float, asked: trio.Event) -> Non
 
 
 def _is_working(serving: Serving, pieces: PieceProcess, transfers: Transfers) -> bool:
-    """Whether this node answers, loads a model, or sends or receives its files."""
+    """Whether this node serves a request, loads a model, or sends or receives its files."""
     return serving.is_working() or pieces.is_running or bool(transfers.reports())
 
 
@@ -496,7 +496,7 @@ def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> t
 
 
 async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Serving) -> None:
-    """Lower the priority of transfers while this node answers. Polls the seats, because the card lags by up to 2 s."""
+    """Lower the priority of transfers while this node generates. Polls the seats, because the card lags by up to 2 s."""
     node_id = serving.this_node.node_id
     while True:
         await sleep_to_tick(GIVE_WAY_SECONDS if pieces.is_running else LOOK_AROUND_SECONDS)
@@ -506,12 +506,12 @@ async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Ser
         pieces.give_way(right_of_way.is_answering(node_id, now))
 
 
-async def _look_around(
+async def _refresh_card(
     own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
 ) -> None:
     """Keep the card up to date with changes outside this process: models on disk, and the machine's load."""
     known = own_card.card.models
-    others, looked_at = OthersLoad(), trio.current_time()
+    others, polled_at = OthersLoad(), trio.current_time()
     while True:
         await sleep_to_tick(LOOK_AROUND_SECONDS)
         held = await trio.to_thread.run_sync(store.held)
@@ -529,8 +529,8 @@ async def _look_around(
         in_use = {placement.model_digest for placement in own_card.card.placements}
         disk_free_bytes = quantise(await trio.to_thread.run_sync(parts.free_bytes, in_use))
         own_card.update(disk_free_bytes=int(disk_free_bytes))
-        if trio.current_time() >= looked_at + LOOK_SECONDS:
-            looked_at = trio.current_time()
+        if trio.current_time() >= polled_at + LOOK_SECONDS:
+            polled_at = trio.current_time()
             load = await trio.to_thread.run_sync(others.look)
             if is_news(own_card.card, load):
                 own_card.update(load=load)

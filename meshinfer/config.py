@@ -66,7 +66,7 @@ class Settings:
     """Size limit for an HTTP request. A long conversation has a few MB. Raising it lets a request use more memory before
     it is checked."""
     api_first_token_wait_seconds: float = 8.0
-    """How long the HTTP status of a streamed answer waits for the first token, so that a failure can still set the status.
+    """How long the HTTP status of a streamed response waits for the first token, so that a failure can still set the status.
     Raising it risks that clients and proxies time out (the strictest known: 10 s)."""
     api_heartbeat_seconds: float = 8.0
     """Interval of heartbeats in a stream without tokens."""
@@ -111,7 +111,7 @@ class Settings:
     leave_at_battery_percent: float = 5.0
     """Leave the mesh when the battery is not charging and has this much left, which is a minute or two of work. 0: never."""
     stay_awake: bool = field(default=True, kw_only=True)
-    """Prevent idle sleep while this node answers, loads a model or transfers its files. A closed lid still suspends it."""
+    """Prevent idle sleep while this node serves a request, loads a model or transfers its files. A closed lid still suspends it."""
 
     # --- placement ---
     context_tokens: int = 4096

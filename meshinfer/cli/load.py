@@ -31,8 +31,8 @@ from meshinfer.cli.terminal import Steps, err, print_json, printable
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-_LOOK_SECONDS = 0.3
-_TOLD_SECONDS = 3.0
+_POLL_SECONDS = 0.3
+_GOSSIP_SECONDS = 3.0
 """Nodes learn 1 to 2 s late that a response has ended. A command right after `meshinfer chat` should not fail because of that."""
 
 Instance = dict[str, Any]
@@ -156,14 +156,14 @@ class Loader:
                 if self._remembers:
                     post(*self._agent, "/instance", _met_by(wish, instance["placement"]))
                 return wait_ready(*self._agent, instance["instance_id"], tell)
-        deadline = time.monotonic() + _TOLD_SECONDS
+        deadline = time.monotonic() + _GOSSIP_SECONDS
         while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
                 raise Refused(
                     f"{self._model} runs with another placement and is serving requests",
                     do=f"try again later; `meshinfer unload {self._model}` ends those responses",
                 )
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
             running = instances_of(*self._agent, self._model)
         tell(f"placing {self._model} …")
         placed = post(*self._agent, "/instance", {**wish, "replace": True} if running else wish)
@@ -191,7 +191,7 @@ def wait_ready(
         if time.monotonic() > deadline:
             raise DeadlineExceeded(f"{model} was not loaded after {seconds:.0f} s", do="see `meshinfer status`")
         tell(loading_text(instance, url, api_key))
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
     return instance
 
 

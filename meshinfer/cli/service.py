@@ -23,7 +23,7 @@ from meshinfer.transport.home_lock import agent_runs, api_of
 
 app = App(help="Run the agent in the background, from login on.", no_args_is_help=True, rich_markup_mode="markdown")
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 _CARRIED = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
@@ -54,9 +54,9 @@ def install(
         manager.install(command, carried(os.environ))
         deadline = time.monotonic() + START_SECONDS
         while (url := api_of(place)) is None:
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
             if not manager.runs():
-                raise MeshinferError(f"the agent ended again. {manager.last_words()}", do=f"its log: `{manager.log}`")
+                raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"

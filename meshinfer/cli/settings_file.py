@@ -72,9 +72,8 @@ def chosen_values(home: Path) -> dict[str, Chosen]:
         with suppress(OSError):  # an editor creates files that everybody can read
             if path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 path.chmod(0o600)
-    if os.environ.get(
-        "MESHINFER_JOIN_CODE"
-    ):  # the agent prefers a key file, but a variable overrides the settings file
+    # The agent prefers a key file, but a variable overrides the settings file.
+    if os.environ.get("MESHINFER_JOIN_CODE"):
         chosen.pop("mesh_key_file", None)
     for field, variable in VARIABLES.items():
         if text := os.environ.get(variable):

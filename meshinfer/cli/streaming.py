@@ -163,7 +163,7 @@ class Page:
 
     Both may appear on the same screen, even if standard output is a pipe (`| tee answer.txt`, `2>&1`). So the current
     line is ended before a notice. The newline goes to standard error too, because standard output contains only the
-    answer.
+    response.
     """
 
     def __init__(self, show: Callable[[str], None]) -> None:

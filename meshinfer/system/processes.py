@@ -144,13 +144,13 @@ def wait_watched(process: Child[Any], seconds: float, what: str, look: Callable[
 
 
 def run_watched(
-    command: Sequence[str], seconds: float, what: str, look: Callable[[], None], *, do: str, **options: Any
+    command: Sequence[str], seconds: float, what: str, on_poll: Callable[[], None], *, do: str, **options: Any
 ) -> Finished[bytes]:
     """Start a child, wait for it as `wait_watched` does, and return the end of its output."""
     # Files instead of pipes, because nobody reads the output while the process runs and a full pipe would block it.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process, _ = start_child(command, stdout=output, stderr=errors, **options)
-        return Finished(command, wait_watched(process, seconds, what, look, do=do), _tail(output), _tail(errors))
+        return Finished(command, wait_watched(process, seconds, what, on_poll, do=do), _tail(output), _tail(errors))
 
 
 def _tail(file: IO[bytes]) -> bytes:

@@ -20,7 +20,7 @@ _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a termi
 LABEL = "meshinfer"
 STOP_SECONDS = 100
 """An agent that leaves hands over its layers and finishes its responses, for 90 s at most (`cli/up.py`)."""
-_LATER_SECONDS = 10
+_RESTART_SECONDS = 10
 
 
 class ServiceManager(ABC):
@@ -34,7 +34,7 @@ class ServiceManager(ABC):
     _log_end: tuple[str, ...]
     """The command that prints the log's last lines."""
 
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The end of the agent's log."""
         return tool_output(*self._log_end).strip()
 
@@ -160,7 +160,7 @@ StartLimitBurst=5
 [Service]
 ExecStart={words}
 {variables}Restart=on-failure
-RestartSec={_LATER_SECONDS}
+RestartSec={_RESTART_SECONDS}
 # Only the agent is asked to end: its runners serve until other nodes have their layers.
 KillMode=mixed
 TimeoutStopSec={STOP_SECONDS}
@@ -186,7 +186,7 @@ def launchd_agent(command: Sequence[str], environment: Mapping[str, str], log: P
             "EnvironmentVariables": dict(environment),
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
-            "ThrottleInterval": _LATER_SECONDS,
+            "ThrottleInterval": _RESTART_SECONDS,
             "ExitTimeOut": STOP_SECONDS,
             "ProcessType": "Interactive",  # otherwise macOS slows it down as a background job
             "StandardOutPath": str(log),

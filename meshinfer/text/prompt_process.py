@@ -32,7 +32,7 @@ from meshinfer.wire.large_values import STEP_BYTES, pack, receive_value, send_pa
 IDLE_SECONDS = 3600.0
 """Without prompts, the process ends after this time, which frees 100 to 300 MB. The next prompt starts another one, and waits for
 up to a second."""
-_LOOK_SECONDS = 60.0
+_POLL_SECONDS = 60.0
 
 
 class _PromptServer:
@@ -45,7 +45,7 @@ class _PromptServer:
 
     def wait_until_idle(self) -> None:
         while time.monotonic() - self._last < IDLE_SECONDS:
-            pause(_LOOK_SECONDS)
+            pause(_POLL_SECONDS)
 
     def serve(self, connection: MessageSocket) -> None:
         try:

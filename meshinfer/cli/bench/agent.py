@@ -23,7 +23,7 @@ from meshinfer.transport.home_lock import agent_runs, api_of, make_home
 SPEED_SECONDS = 30.0
 """Time limit for a new agent to measure its machine, which usually takes 5 s. Predictions need these speeds, and measuring
 them later would disturb the benchmark."""
-_LOOK_SECONDS = 0.25
+_POLL_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,4 +105,4 @@ def wait_for_speeds(url: str, api_key: str) -> None:
         nodes = get(url, api_key, "/topology")["nodes"].values()
         if all(node.get("speeds") for node in nodes):
             return
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)

@@ -27,7 +27,7 @@ LOAD_SECONDS = 1800.0
 """Time limit for fetching a model from other nodes and loading it."""
 REPORT_SECONDS = 7.0
 """Maximum age of the number of running requests that an agent shows for another node."""
-_LOOK_SECONDS = 0.2
+_POLL_SECONDS = 0.2
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """A placement's id, or its beginning."""
 
@@ -122,7 +122,7 @@ class Workbench:
                     f"{self.model} has to be placed differently for this measurement, but is serving {answers} requests",
                     do="try again when they have ended",
                 )
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
 
 
 def _suits(running: Placement, need: Need, wanted: Placement | None) -> bool:

@@ -19,11 +19,7 @@ _AWAY = {
 
 
 def findings(state: Mapping[str, Any], installed: str, tunnels: Iterable[str] = ()) -> list[Finding]:
-    """Args:
-    state: the event.
-    installed: the version of the command, as agents call theirs.
-    tunnels: this machine's VPN interfaces.
-    """  # fmt: skip
+    """The findings in the event `state`. `installed` is this command's version, `tunnels` this machine's VPN interfaces."""
     here, now, sections = state["node_id"], state["time"], state["changed"]
     nodes: dict[str, Any] = sections["nodes"]
     found = [_agent(here, nodes, installed), *_nodes(here, nodes, sections["links"], tuple(tunnels))]

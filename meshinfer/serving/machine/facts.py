@@ -33,10 +33,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.system.host import has_unified_memory
 from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.system.nvidia import mlx_library, own_gpu
-from meshinfer.system.processes import (
-    Finished,
-    last_line,
-)
+from meshinfer.system.processes import Finished, last_line
 from meshinfer.system.rdma import has_rdma
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
@@ -199,7 +196,7 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
 
 async def _ask_engine() -> EngineFacts:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_tell_why_it_takes_long)
+        nursery.start_soon(_log_why_it_takes_long)
         try:
             done: Finished[bytes] | OSError | None = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
         except OSError as error:
@@ -221,7 +218,7 @@ async def _ask_engine() -> EngineFacts:
         raise MeshinferError(f"the report of the engine is invalid ({error})", do=_TRY_AGAIN) from error
 
 
-async def _tell_why_it_takes_long() -> None:
+async def _log_why_it_takes_long() -> None:
     await trio.sleep(_NOTICE_SECONDS)
     log.info("preparing the engine for this machine; this takes about half a minute, once")
 

@@ -86,7 +86,7 @@ def gpu_shares(gpus: Sequence[nvidia.Gpu], settings: Settings) -> list[GpuShare]
 async def take_device(
     settings: Settings,
     ask_engine: Callable[[Settings], Awaitable[Facts]],
-    tell: Callable[[nvidia.UnusedGpu], None],
+    on_unused: Callable[[nvidia.UnusedGpu], None],
     further: FurtherNode | None = None,
 ) -> tuple[Settings, Facts, list[GpuShare]]:
     """Choose the device of all engine processes that this process starts: the first GPU that works, or the CPU.
@@ -94,7 +94,7 @@ async def take_device(
     Args:
         settings: of this node.
         ask_engine: starts the engine on the chosen device. Raises MeshinferError if that fails.
-        tell: called for each GPU that stays unused.
+        on_unused: called for each GPU that stays unused.
         further: set if the GPU is given.
 
     Returns:
@@ -112,7 +112,7 @@ async def take_device(
         return settings, await ask_on(further.gpu.uuid, settings), []
     choice = await trio.to_thread.run_sync(nvidia.choose_gpus, settings.gpus)
     for unused in choice.unused:
-        tell(unused)
+        on_unused(unused)
     gpus = list(choice.used)
     while gpus:
         first, *others = gpu_shares(gpus, settings)
@@ -121,7 +121,7 @@ async def take_device(
             return own, await ask_on(first.gpu.uuid, own), others
         except MeshinferError as error:
             why = error.what.splitlines()[-1]  # of a traceback
-            tell(nvidia.UnusedGpu(f"{first.gpu} is not used: {why}", "check it with nvidia-smi, then restart"))
+            on_unused(nvidia.UnusedGpu(f"{first.gpu} is not used: {why}", "check it with nvidia-smi, then restart"))
             gpus.remove(first.gpu)
     avoids_gpu = nvidia.CPU in settings.gpus or await trio.to_thread.run_sync(nvidia.cuda_build)
     return settings, await ask_on(nvidia.CPU if avoids_gpu else "", settings), []

@@ -109,10 +109,10 @@ class SpeedProbe:
         self._publish(book)
         if ceiling := book.present.memory_ceiling_bytes:
             ports.publish_memory(ceiling)
-        looked_at = trio.current_time()
+        checked_at = trio.current_time()
         while True:
-            if trio.current_time() >= looked_at + FINGERPRINT_SECONDS:
-                looked_at = trio.current_time()
+            if trio.current_time() >= checked_at + FINGERPRINT_SECONDS:
+                checked_at = trio.current_time()
                 if book.look(await ports.in_thread(ports.fingerprint)):
                     log.info("this machine has changed; its speed is measured again unless it is known already")
                     self._drop_implausible(book)
@@ -147,9 +147,8 @@ class SpeedProbe:
             self._throttling.forget()
             self._published.pop(kind, None)
         await ports.in_thread(partial(self._write, book.to_bytes()))
-        if (
-            report.memory is not None and report.memory.stopped_by == "refused"
-        ):  # a shortage is temporary, a limit is permanent
+        # A shortage is temporary, a limit is permanent.
+        if report.memory is not None and report.memory.stopped_by == "refused":
             ports.publish_memory(report.memory.usable_bytes)
         self._publish(book)
 

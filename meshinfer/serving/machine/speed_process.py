@@ -18,11 +18,7 @@ from meshinfer.models.engine_jobs import run_engine
 from meshinfer.system.cpu import cpu_info, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
-from meshinfer.system.processes import (
-    Finished,
-    last_line,
-    reported_error,
-)
+from meshinfer.system.processes import Finished, last_line, reported_error
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -100,10 +96,10 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
         raise MeshinferError(f"a speed probe cannot be started: {error}") from error
     if done is None:
         raise DeadlineExceeded(f"a speed probe did not finish within {seconds:.0f} s")
-    return _answer(done)
+    return _report(done)
 
 
-def _answer(done: Finished[bytes]) -> SpeedReport:
+def _report(done: Finished[bytes]) -> SpeedReport:
     line = last_line(done.stdout)
     if done.returncode == 0:
         with suppress(ValueError, msgspec.DecodeError):

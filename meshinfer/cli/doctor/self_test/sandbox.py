@@ -20,6 +20,8 @@ from meshinfer.system.nvidia import DEVICE_VARIABLE
 from meshinfer.system.processes import (
     PIPE,
     Child,
+    last_line,
+    reported_error,
     start_child,
     without_secrets,
 )
@@ -48,7 +50,7 @@ class Sandbox:
             "PYTHONSAFEPATH": "1",  # the current directory may contain a file named mlx.py
             "TMPDIR": str(directory),  # killed processes leave their temporary files
         }
-        self._processes: list[Child[str]] = []
+        self._processes: list[Child[Any]] = []
         self._worker: threading.Thread | None = None
         """The only thread that may start processes. One that has exceeded its time limit may not."""
         self._lock = threading.Lock()
@@ -111,16 +113,15 @@ class Sandbox:
     def run_job(self, name: str, command: Sequence[str]) -> Any:
         """Run a command, and return the JSON in its last line of output; None if there is none."""
         with self._starting(), (self.directory / f"{name}.log").open("a") as log:
-            process, _ = start_child(command, stdout=PIPE, stderr=log, text=True, env=self._environment)
+            process, _ = start_child(command, stdout=PIPE, stderr=log, env=self._environment)
             self._processes.append(process)
-        result: Any = None
-        with suppress(ValueError):
-            result = json.loads(process.communicate()[0].strip().rpartition("\n")[2])
+        line = last_line(process.communicate()[0])
         if code := process.returncode:
             status = f"signal {-code}" if code < 0 else f"exit code {code}"
-            is_explained = isinstance(result, dict) and "error" in result
-            raise MeshinferError(result["error"]["what"] if is_explained else f"{name} ended with {status}")
-        return result
+            raise reported_error(line) or MeshinferError(f"{name} ended with {status}")
+        with suppress(ValueError):
+            return json.loads(line)
+        return None
 
     def kill_all(self) -> None:
         with self._lock:
