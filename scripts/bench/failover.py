@@ -18,15 +18,15 @@ import itertools
 import json
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from tokenizers import Tokenizer
 
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
 from meshinfer_testing.chaos import scenarios
 from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, agent_group
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group
 from meshinfer_testing.real_agents.chaos_agents import AgentChaos
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
@@ -41,6 +41,8 @@ FAULTS = {
 """The scenario of each row."""
 OUTPUT_TOKENS, KILL_AT_EVENT = 32, 4
 PATIENCE_SECONDS = 900.0
+MEMORY_BYTES = 768 * MIB
+"""Of each agent with the large model. With much more, the planner could move all layers to one node."""
 
 
 def main() -> None:
@@ -83,20 +85,15 @@ def long_prompt(rounds: int, words: int) -> None:
     prompt = tokenizer.encode(" ".join(random.Random(0).choices(WORDS, k=words))).ids
     agents.CONTEXT_TOKENS, agents.CONCURRENCY = len(prompt) + 2 * OUTPUT_TOKENS, 1
     prefills, pauses = list[float](), list[float]()
-    with agent_group(OneMachine, assets.STORE, 4, 1200 * MIB) as group:
+    with agent_group(OneMachine, assets.STORE, 4, MEMORY_BYTES) as group:
         for _ in range(rounds):
             group.restart()
             group.wait_settled()
-            placed = [one["placement"]["seats"] for one in agents.instances(next(iter(group.live().values())))]
-            is_cached = [len(seats) for seats in placed] == [3]  # then the prefix cache saves this round its prefill
+            is_cached = len(stages(group)) == 3  # then the prefix cache saves this round its prefill
             if not is_cached:
                 group.place(group.node_ids()[:3], ModelId(assets.LARGE))
             group.wait_for_spares()
-            nodes = [seat["node_id"] for seat in placed[0]] if is_cached else group.node_ids()[:3]
-            origin, victim = group.name_of(nodes[0]), group.name_of(nodes[1])
-            times = token_times(group.agents[origin].url, prompt, lambda victim=victim: group.kill(victim))
-            (instance,) = agents.instances(group.agents[origin])
-            assert nodes[1] not in {seat["node_id"] for seat in instance["placement"]["seats"]}, "there was no failover"
+            times = token_times(group, prompt)
             pauses.append(max(after - before for before, after in itertools.pairwise(times)))
             if not is_cached:
                 prefills.append(times[0])
@@ -104,8 +101,16 @@ def long_prompt(rounds: int, words: int) -> None:
     row("a node is killed (`kill -9`)", spread(pauses), spread(prefills))
 
 
-def token_times(url: str, prompt: Sequence[int], fault: Callable[[], None]) -> list[float]:
-    """Stream a response and inject the fault in its middle. Returns the seconds from the request to each token."""
+def stages(group: AgentGroup[OneMachine]) -> list[NodeId]:
+    """The node of each stage."""
+    instances = agents.instances(next(iter(group.live().values())))
+    return [seat["node_id"] for instance in instances for seat in instance["placement"]["seats"]]
+
+
+def token_times(group: AgentGroup[OneMachine], prompt: Sequence[int]) -> list[float]:
+    """Stream a response and kill the middle stage meanwhile. Returns the seconds from the request to each token."""
+    nodes = stages(group)
+    url, victim = group.agents[group.name_of(nodes[0])].url, group.name_of(nodes[1])
     # Sampled, because the greedy token of random weights may have no text, and then causes no event.
     body = {
         "model": assets.LARGE,
@@ -123,9 +128,12 @@ def token_times(url: str, prompt: Sequence[int], fault: Callable[[], None]) -> l
         for number, event in enumerate(events, 1):
             assert "error" not in event, event
             if "token_seconds" in event:
+                note(f"{event}")
+                assert nodes[1] not in event["node_ids"], "the response ended before the fault"
                 return event["token_seconds"]
             if number == KILL_AT_EVENT:
-                fault()
+                assert stages(group) == nodes, "the planner has moved the model; is the machine idle?"
+                group.kill(victim)
     raise SystemExit("The response ended without its result.")
 
 
