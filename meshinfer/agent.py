@@ -31,9 +31,8 @@ from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
 from meshinfer.config import Settings
-from meshinfer.mesh.build_version import build_version
 from meshinfer.mesh.mesh import Mesh, MeshSettings
-from meshinfer.mesh.own_card import OwnCard
+from meshinfer.mesh.own_card import OwnCard, build_version
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver, running_pulls
 from meshinfer.models.renewal import keep_renewed

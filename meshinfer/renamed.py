@@ -343,6 +343,12 @@ RENAMED = {
     "models.pull_notes": "models.progress",
     "serving.model_files.transfers": "serving.model_files.pulls",
     "serving.model_files.spare_copies": "serving.model_files.files",
+    "planning.disk_space": "planning.unused_nodes",
+    "planning.drafts": "planning.model_card",
+    "mesh.self_doubt": "mesh.membership",
+    "mesh.build_version": "mesh.own_card",
+    "topology.coordinate": "topology.link",
+    "serving.placement.unseen_nodes": "serving.instances",
     # classes and functions
     "testing.chaos:ObservedAnswer": "testing.guarantees:ObservedAnswer",
     "testing.chaos:Reading": "testing.guarantees:Reading",

@@ -42,6 +42,7 @@ This state machine knows only direct neighbours and this node's clock. Its metho
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -70,7 +71,6 @@ from meshinfer.mesh.membership_events import (
     SuspectedOurselves,
     TimePassed,
 )
-from meshinfer.mesh.self_doubt import SelfDoubt
 
 MAX_MEMBERS = 2048
 """As many nodes as a view holds. Connected nodes are never dropped for it; the transport bounds their number."""
@@ -150,6 +150,48 @@ class FailureTimeouts:
     """How long dead nodes are still announced as suspects, so that one that lives hears of it and can refute."""
     forget_after_seconds: float = 600.0
     """How long dead, distant and left nodes stay in the member list, for users to see."""
+
+
+MAX_STOPS = 8
+"""Number of stalls kept: while a ping is pending (two seconds), a loop reports `Late` at most six times."""
+
+
+class SelfDoubt:
+    """How far a node distrusts its own clock and links, in units that fade with time.
+
+    Each unit stretches all timeouts by half. The periods in which the event loop stalled are kept, so that they can be
+    subtracted from the round trips of pending pings. `now` is in seconds on any monotonic clock.
+    """
+
+    def __init__(self, most: float, fades_seconds: float) -> None:
+        """`most`: the maximum number of units; `fades_seconds`: the time in which one unit fades."""
+        self._max_units, self._fades_seconds = most, fades_seconds
+        self._units = 0.0
+        """Doubt at `_since`; it fades from then on."""
+        self._since = 0.0
+        self._standstills: deque[tuple[float, float]] = deque(maxlen=MAX_STOPS)
+        """(start, end) of the most recent stalls."""
+
+    def units(self, now: float) -> float:
+        """Current doubt; 0 if this node trusts itself."""
+        return max(0.0, self._units - (now - self._since) / self._fades_seconds)
+
+    def stretch(self, now: float) -> float:
+        """Factor for all timeouts."""
+        return 1 + self.units(now) / 2
+
+    def add(self, units: float, now: float) -> None:
+        self._units = min(self._max_units, self.units(now) + units)
+        self._since = now
+
+    def stood_still(self, seconds: float, now: float) -> None:
+        """The event loop stalled for `seconds`, until `now`."""
+        self._standstills.append((now - seconds, now))
+
+    def without_stops(self, seconds: float, now: float) -> float:
+        """The part of the last `seconds` in which this node's event loop ran."""
+        since = now - seconds
+        return seconds - math.fsum(end - max(begun, since) for begun, end in self._standstills if end > since)
 
 
 @dataclass(slots=True)

@@ -8,10 +8,11 @@ are.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from meshinfer.base.bounds import between, sized
+from meshinfer.base.errors import BadInput
 from meshinfer.base.wire_ids import WireModelId
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import BLOCK_KINDS
@@ -110,7 +111,7 @@ class ModelCard:
     row_divided_bytes: Count = 0
     """Bytes of all layers, in the files, of which each rank of a tensor group fetches only its part."""
     draft: ModelCard | None = None
-    """The draft model with which it is to be placed (`planning.drafts`). None in stored cards."""
+    """The draft model with which it is to be placed (`with_draft`). None in stored cards."""
 
     @property
     def layer_count(self) -> int:
@@ -145,3 +146,28 @@ class ModelCard:
 
 CACHE_BLOCK_TOKENS = 256
 """mlx-lm's KV cache grows in blocks of this size (`KVCache.step`), so contexts are rounded up to it."""
+
+
+def draft_of(card: ModelCard) -> str:
+    """The id of the draft model with which `card` is to be placed; empty if there is none."""
+    return card.draft.model_id if card.draft else ""
+
+
+def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
+    """`card`, to be placed with this draft model, for speculative decoding. The first stage's memory then includes it.
+
+    Whether both have the same vocabulary is not checked here: that needs their tokenizers.
+
+    Raises:
+        BadInput: `draft` cannot be this model's draft model.
+    """
+    if draft.digest == card.digest:
+        raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
+    for each in (card, draft):
+        if any(layer.kv_tokens_limit or layer.state_elements for layer in each.layers):
+            raise BadInput(
+                f"{draft.model_id} cannot be the draft model of {card.model_id}: rejected draft tokens must be removed from the "
+                f"KV cache, and that of {each.model_id} cannot be truncated",
+                expected="two models without sliding windows and recurrent layers",
+            )
+    return replace(card, draft=draft)

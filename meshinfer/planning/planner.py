@@ -38,10 +38,9 @@ from typing import get_args
 from meshinfer.planning import preview_texts
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.drafts import draft_of
 from meshinfer.planning.groups import groups
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.pipelines import MAX_PLANS, best_together, fewest_nodes_first, quickest_pipelines
 from meshinfer.planning.placement_check import (
     context_too_long,

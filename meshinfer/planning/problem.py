@@ -14,10 +14,9 @@ from meshinfer.base.ids import NodeId
 from meshinfer.planning.all_reduce import sum_seconds
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.downloads import fetch_rates
-from meshinfer.planning.drafts import draft_of
 from meshinfer.planning.measured import LinkRates, link_rates, node_rates
 from meshinfer.planning.memory import NodeCapacity, seat_memory
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.objective import slowest_link_pair
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between

@@ -23,9 +23,8 @@ from dataclasses import replace
 from itertools import islice, product
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.drafts import draft_of
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.stored_layers import stores_seat

@@ -1,21 +1,28 @@
-"""Why nodes are not in a plan: they are too small alone, would slow it down, or the whole mesh is too small."""
+"""Why nodes are not in a plan: they are too small alone, would slow it down, lack disk space, or the whole mesh is too small."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import pairwise
 
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import format_bytes
 from meshinfer.planning import preview_texts
 from meshinfer.planning.balanced_cuts import balanced_cuts
+from meshinfer.planning.downloads import Fetch, fetches
 from meshinfer.planning.fastest_cuts import cuts_near
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.placement_search import Pipeline
-from meshinfer.planning.plan import Declined, Plan, Refusal, SeatMemory
+from meshinfer.planning.plan import Declined, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.pool_sizes import context_that_fits
+from meshinfer.planning.preview_texts import name, refusal
 from meshinfer.planning.problem import Problem, memory_in_turn
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import DIRECT
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DIRECT, Placement
 
 MAX_REFUSALS_PER_NODE = 16
 """Number of nodes, largest first, for which the preview says why they cannot hold the model alone."""
@@ -107,3 +114,49 @@ def _memory_of(problem: Problem, nodes: Sequence[NodeCard], cuts: Sequence[int])
 def _by_free_memory(nodes: Sequence[NodeCard]) -> list[NodeCard]:
     """Sorted by free memory, largest first, then by id."""
     return sorted(nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
+
+
+# --- disk space -----------------------------------------------------------------------------------
+
+
+def plan_within_disks(
+    plan: Callable[[Topology], Preview], topology: Topology, card: ModelCard, stored: Topology
+) -> Preview:
+    """What `plan` finds without nodes that lack disk space. If it then finds nothing, they stay, and are refused as well.
+
+    Args:
+        plan: plans the model on those nodes of a topology that are in its argument.
+        topology: the nodes.
+        card: the model.
+        stored: the same nodes, with the files that they have. In `topology` they may seem to have others.
+    """
+    preview, left = plan(topology), topology
+    refusals: list[Refusal] = []
+    while preview.plans and (lacking := _lacking(card, preview.plans[0].placement, stored)):
+        refusals += [_refusal(topology, card, fetch) for fetch in lacking.values()]
+        left = left.without(lacking)
+        without = plan(left)
+        if not without.plans:
+            break
+        preview = without
+    return replace(preview, refusals=(*refusals, *preview.refusals)[:64]) if refusals else preview
+
+
+def _lacking(card: ModelCard, placement: Placement, topology: Topology) -> dict[NodeId, Fetch]:
+    """What nodes would have to fetch, if their disk has no space for it."""
+    found: dict[NodeId, Fetch] = {}
+    for fetch in fetches(card, placement, topology):
+        free_bytes = topology.by_id[fetch.node_id].disk_free_bytes
+        if free_bytes is not None and free_bytes < fetch.file_bytes:
+            found[fetch.node_id] = fetch
+    return found
+
+
+def _refusal(topology: Topology, card: ModelCard, fetch: Fetch) -> Refusal:
+    free_bytes = topology.by_id[fetch.node_id].disk_free_bytes or 0
+    return refusal(
+        "disk",
+        f"{name(topology, fetch.node_id)}: its layers of {card.model_id} take {format_bytes(fetch.file_bytes)} on its disk, "
+        f"which has {format_bytes(free_bytes)} free.",
+        (fetch.node_id,),
+    )

@@ -13,12 +13,10 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.config import Settings
-from meshinfer.planning.drafts import with_draft
-from meshinfer.planning.model_card import ModelCard
-from meshinfer.serving.instances import Instance, instances
+from meshinfer.planning.model_card import ModelCard, with_draft
+from meshinfer.serving.instances import Instance, UnseenNodes, instances
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
-from meshinfer.serving.placement.unseen_nodes import UnseenNodes
 from meshinfer.serving.seats.blocked_paths import BlockedPaths
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.topology.card import NodeCard

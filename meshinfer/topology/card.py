@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.coordinate import Coordinate
+from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement
 from meshinfer.topology.speed import NodeSpeed
 

@@ -13,8 +13,7 @@ from typing import Any
 
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.coordinate import Coordinate, distance_seconds
-from meshinfer.topology.link import Link
+from meshinfer.topology.link import Coordinate, Link, distance_seconds
 from meshinfer.topology.placement import DEFAULT_ENGINE
 
 

@@ -1,11 +1,15 @@
-"""A directed link: latency, bandwidth and loss from one node to another. Only the source measures and writes it."""
+"""A directed link: latency, bandwidth and loss from one node to another. Only the source measures and writes it.
+
+Links that no node measures are estimated from network coordinates.
+"""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Annotated
 
-from meshinfer.base.bounds import between, finite
+from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireNodeId
 from meshinfer.topology.speed import LinkSpeed
 
@@ -69,3 +73,40 @@ class Link:
         if self.bandwidth_bytes_per_second <= 0:
             return None
         return LinkSpeed(self.latency_seconds, self.bandwidth_bytes_per_second, self.message_seconds)
+
+
+DIMENSIONS = 8
+"""As in serf, which found 8 best by experiment. Each dimension takes 9 bytes of a card."""
+
+Offset = Annotated[float, between(-3600, 3600)]
+
+
+@dataclass(frozen=True, slots=True)
+class Coordinate:
+    """Network coordinate (Vivaldi) of one node, which estimates round trips between nodes that have not measured each other.
+
+        round trip(a, b) = ‖position a − position b‖ + height a + height b + adjustment a + adjustment b    in seconds
+
+    The position, in a Euclidean space, models the core of the network. The height is the access link between node and core,
+    which every path includes. `mesh.links.coordinates` computes the coordinates.
+    """
+
+    position: Annotated[tuple[Offset, ...], sized(DIMENSIONS, DIMENSIONS)]
+    """Seconds."""
+    height_seconds: Annotated[float, between(0, 3600)]
+    error: Annotated[float, between(0, 10)]
+    """Relative error of its estimates: 0.1 is good, above 1 they are worthless."""
+    adjustment_seconds: Offset = 0.0
+    """Mean difference between its measured round trips and the model, which a Euclidean space cannot represent."""
+
+
+def core_distance_seconds(one: Coordinate, other: Coordinate) -> float:
+    """The estimated round trip without adjustments."""
+    return math.dist(one.position, other.position) + one.height_seconds + other.height_seconds
+
+
+def distance_seconds(one: Coordinate, other: Coordinate) -> float:
+    """The estimated round trip. Symmetric, and positive unless the distance without adjustments is 0."""
+    distance = core_distance_seconds(one, other)
+    adjusted = distance + one.adjustment_seconds + other.adjustment_seconds
+    return adjusted if adjusted > 0 else distance

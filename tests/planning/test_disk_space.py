@@ -3,9 +3,9 @@
 import pytest
 
 from meshinfer.base.units import GIB, MIB
-from meshinfer.planning.disk_space import plan_within_disks
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan
+from meshinfer.planning.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card as card_of
 from meshinfer.testing.cards import node_card

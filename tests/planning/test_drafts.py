@@ -9,8 +9,8 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.planning.drafts import draft_of, with_draft
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
+from meshinfer.planning.model_card import draft_of, with_draft
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card

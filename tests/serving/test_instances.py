@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
-from meshinfer.serving.instances import AHEAD, instances
-from meshinfer.serving.placement.unseen_nodes import STRANGER_SECONDS, UnseenNodes
+from meshinfer.serving.instances import AHEAD, STRANGER_SECONDS, UnseenNodes, instances
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.mesh.build_version import build_version
+from meshinfer.mesh.own_card import build_version
 from tests.sim.simulated_mesh import simulated_mesh
 
 

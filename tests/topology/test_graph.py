@@ -10,9 +10,8 @@ from hypothesis import strategies as st
 from meshinfer.base.ids import NodeId
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import KindSpeed
-from meshinfer.topology.coordinate import Coordinate
 from meshinfer.topology.graph import Topology, quantise
-from meshinfer.topology.link import Link
+from meshinfer.topology.link import Coordinate, Link
 from meshinfer.topology.speed import NodeSpeed
 from tests.planning.planning_cases import topologies
 

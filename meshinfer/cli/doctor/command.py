@@ -95,7 +95,7 @@ def _checks(
 
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
     from meshinfer.cli.doctor import machine, mesh
-    from meshinfer.mesh.build_version import build_version
+    from meshinfer.mesh.own_card import build_version
     from meshinfer.transport.addresses import vpn_interfaces
 
     try:

@@ -26,8 +26,8 @@ from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.mesh.own_card import OwnCard
-from meshinfer.topology.coordinate import DIMENSIONS, Coordinate, core_distance_seconds
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import DIMENSIONS, Coordinate, core_distance_seconds
 
 MAX_ERROR = 1.5
 """Initial error estimate, and its upper bound: the position is unknown."""

@@ -16,12 +16,12 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.planning.disk_space import plan_within_disks
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, seat_memory, validate_placement
 from meshinfer.planning.repair import broken_hops, repairs, uses_any
 from meshinfer.planning.stored_layers import has_files
+from meshinfer.planning.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import AHEAD, Instance
 from meshinfer.serving.placement.failed_runners import BackOff, FailedRunners

@@ -40,7 +40,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import STRANGER_SECONDS, Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
@@ -49,7 +49,6 @@ from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerSer
 from meshinfer.serving.placement.pool_growth import PoolGrowth
 from meshinfer.serving.placement.remembered_loads import RememberedLoads
 from meshinfer.serving.placement.repairs import HandOvers, Repairs
-from meshinfer.serving.placement.unseen_nodes import STRANGER_SECONDS
 from meshinfer.serving.reachability import while_within_reach, within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode

@@ -417,7 +417,7 @@ class SeatLedger:
     ) -> list[SeatEffect]:
         """Do what `serving.seats.instance_changes` decides about seats whose instance has changed.
 
-        `not_lost` are the live nodes and those not seen yet (`serving.placement.unseen_nodes`).
+        `not_lost` are the live nodes and those not seen yet (`serving.instances.UnseenNodes`).
         """
         by_id = {instance.instance_id: instance for instance in instances}
         effects: list[SeatEffect] = []

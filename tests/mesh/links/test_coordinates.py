@@ -16,9 +16,8 @@ from meshinfer.mesh.links.coordinates import Coordinates, at_origin
 from meshinfer.mesh.neighbours import wanted
 from meshinfer.testing.cards import node_card
 from meshinfer.testing.phantoms import SMALL_PHANTOMS, SOFTWARE_SECONDS, Phantom, forty_sites
-from meshinfer.topology.coordinate import DIMENSIONS, Coordinate, distance_seconds
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.link import Link
+from meshinfer.topology.link import DIMENSIONS, Coordinate, Link, distance_seconds
 from meshinfer.wire.codec import decode, encode
 
 floats = st.floats(allow_nan=True, allow_infinity=True)
