@@ -60,7 +60,7 @@ class DiscoverySchedule:
     def __init__(self) -> None:
         self._addresses: tuple[str, ...] | None = None
         self._suspended_seconds = 0.0
-        self._spoken_at = 0.0
+        self._announced_at = 0.0
         self._failed = False
 
     def next(
@@ -72,11 +72,11 @@ class DiscoverySchedule:
         action: Action | None = None
         if addresses != self._addresses or was_suspended or self._failed:
             action = "open"
-        elif now - self._spoken_at >= interval:
+        elif now - self._announced_at >= interval:
             action = "repeat"
         self._addresses, self._suspended_seconds, self._failed = addresses, suspended_seconds, False
         if action:
-            self._spoken_at = now
+            self._announced_at = now
         return action
 
     def failed(self) -> None:

@@ -140,8 +140,8 @@ class Gossip:
         self._published = self._published_bytes = 0
         self._accepted = self._stale = self._refused = 0
         self._pulls = self._pulls_failed = 0
-        transport.serve(PULL_VIEW, self._answer_pull)
-        transport.serve(VIEW_DIGESTS, self._answer_digests)
+        transport.serve(PULL_VIEW, self._on_pull)
+        transport.serve(VIEW_DIGESTS, self._on_digests)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._interval.announced(self._own_card.card, trio.current_time())  # the caller makes the first announcement
@@ -293,15 +293,15 @@ class Gossip:
     async def _pull(self, peer: NodeId) -> None:
         slices: tuple[int, ...] = ()
         if self._view.count >= DIGESTS_FROM_NODES:
-            answer = await self._transport.call(peer, VIEW_DIGESTS, b"", PULL_DEADLINE_SECONDS)
-            pairs = zip(self._view.digests(), decode(ViewDigests, answer).digests, strict=False)
+            reply = await self._transport.call(peer, VIEW_DIGESTS, b"", PULL_DEADLINE_SECONDS)
+            pairs = zip(self._view.digests(), decode(ViewDigests, reply).digests, strict=False)
             slices = tuple(index for index, (ours, theirs) in enumerate(pairs) if ours != theirs)
             if not slices:
                 return
         for _ in range(PULL_ROUNDS):
             request = encode(PullView(self._view.known(slices), slices))
-            answer = await self._transport.call(peer, PULL_VIEW, request, PULL_DEADLINE_SECONDS)
-            pulled = decode(ViewPulled, answer)
+            reply = await self._transport.call(peer, PULL_VIEW, request, PULL_DEADLINE_SECONDS)
+            pulled = decode(ViewPulled, reply)
             merged = 0
             for signed in pulled.announcements:
                 merged += self._merge(signed)
@@ -309,10 +309,10 @@ class Gossip:
             if not pulled.more or not merged:
                 return
 
-    async def _answer_digests(self, _caller: NodeId, _payload: bytes) -> bytes:
+    async def _on_digests(self, _caller: NodeId, _payload: bytes) -> bytes:
         return encode(ViewDigests(self._view.digests()))
 
-    async def _answer_pull(self, _caller: NodeId, payload: bytes) -> bytes:
+    async def _on_pull(self, _caller: NodeId, payload: bytes) -> bytes:
         asked = decode(PullView, payload)
         known = asked.known
         order = self._own_card.card.order

@@ -48,7 +48,7 @@ class KeyCopies:
         """When each address was last checked; oldest first."""
         self._found: dict[str, float] = {}
         """Addresses of copies, each with the time of the last sign: proven, or only claimed if it cannot be reached."""
-        self._looked_at = 0.0
+        self._redialled_at = 0.0
         self._highest = (0, 0)
         """The newest foreign card of this node. Other nodes repeat it after the copy is gone."""
 
@@ -87,8 +87,8 @@ class KeyCopies:
             self._own_card.warn("key copy", "")
             self._own_card.outbids = 0
             self._own_card.outbid(self._highest[0])  # other nodes still hold the copy's last card
-        elif now - self._looked_at >= CHECK_SECONDS:
-            self._looked_at = now
+        elif now - self._redialled_at >= CHECK_SECONDS:
+            self._redialled_at = now
             for address in worth_dialling(self._found, ADDRESSES_TRIED):
                 self._dial(address)
 

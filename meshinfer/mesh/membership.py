@@ -395,10 +395,10 @@ class Membership:
 
     def _found_reachable(self, node: NodeId, suspect: _Member, by: str, now: float) -> list[Effect]:
         """Others reach a suspect: the link to it is in doubt, and plans should avoid it before the timeout ends."""
-        is_news = suspect.others != "reach"
+        is_new = suspect.others != "reach"
         suspect.others, suspect.reached_by = "reach", by
         settled = self._decide_lost_connection(node, suspect, now)
-        return [LinkDoubted(node)] if is_news and suspect.link_is_silent and not settled else settled
+        return [LinkDoubted(node)] if is_new and suspect.link_is_silent and not settled else settled
 
     def _handle_card(self, node: NodeId, incarnation: int, leaving: bool, now: float) -> list[Effect]:
         member = self._members.get(node)

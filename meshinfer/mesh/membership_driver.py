@@ -111,7 +111,7 @@ class MembershipDriver:
         now = trio.current_time()
         # After a stall, `Late` must come before any other event: otherwise timers would expire for our own
         # silence.
-        late = self._stood_still(now)
+        late = self._stalled_seconds(now)
         if late >= LATE_SECONDS:
             level = logging.INFO if late >= LATE_TO_TELL_SECONDS else logging.DEBUG
             log.log(level, "this node was suspended or blocked for %.1f s", late)
@@ -132,7 +132,7 @@ class MembershipDriver:
         for effect in self._membership.handle(event, now):
             self._perform(effect)
 
-    def _stood_still(self, now: float) -> float:
+    def _stalled_seconds(self, now: float) -> float:
         """How long this node stalled since the last call."""
         suspended = suspended_seconds()
         late = max(0.0, now - self._last_run - TICK_SECONDS) + max(0.0, suspended - self._suspended_seconds)

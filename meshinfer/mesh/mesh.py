@@ -409,8 +409,8 @@ class Mesh:
 
     def _compare_version(self, card: NodeCard) -> None:
         own, other = self._own_card.card.agent_version, card.agent_version
-        is_told = other in self._other_versions or len(self._other_versions) >= MAX_VERSIONS_TOLD
-        if card.node_id != self._own and other != own and other.isprintable() and not is_told:
+        is_reported = other in self._other_versions or len(self._other_versions) >= MAX_VERSIONS_TOLD
+        if card.node_id != self._own and other != own and other.isprintable() and not is_reported:
             self._other_versions.add(other)
             log.warning(
                 "%s runs meshinfer %s, this node %s: they may not work together. Update both to the same version",

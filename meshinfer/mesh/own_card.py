@@ -64,9 +64,9 @@ class OwnCard:
                 expected=f"at most {MAX_CARD_BYTES}",
                 do="free seats or remove models here, or use another node",
             )
-        is_news = changed.substance != self._card.substance
+        is_significant = changed.substance != self._card.substance
         self._card = replace(changed, version=self._card.version + 1)
-        if is_news:
+        if is_significant:
             self.changes.notify()
         return self._card
 

@@ -31,7 +31,7 @@ def groups(problem: Problem) -> list[StageHost]:
     degrees = [degree for degree in problem.card.tensor_degrees if degree <= len(able)]
     if len(able) <= EVERY_GROUP_NODES:
         sets = [members for degree in degrees for members in combinations(able, degree)]
-        return [problem.group(members) for members in sets if _suit(problem, members)]
+        return [problem.group(members) for members in sets if _can_form_group(problem, members)]
     last = len(problem.bounds) - 1
     fastest = sorted(able, key=lambda index: (problem.host(index).run[last], index))[:MOST_NODES]
     found: dict[tuple[int, ...], StageHost] = {}
@@ -41,7 +41,7 @@ def groups(problem: Problem) -> list[StageHost]:
         )
         for degree in degrees:
             members = tuple(sorted((seed, *nearest[: degree - 1])))
-            if len(members) == degree and members not in found and _suit(problem, members):
+            if len(members) == degree and members not in found and _can_form_group(problem, members):
                 found[members] = problem.group(members)
     useful = [
         host for host in found.values() if host.run[last] < max(problem.host(index).run[last] for index in host.nodes)
@@ -51,7 +51,7 @@ def groups(problem: Problem) -> list[StageHost]:
     return sorted(chosen, key=lambda host: (host.run[last], host.nodes))[:MOST_GROUPS]
 
 
-def _suit(problem: Problem, members: Sequence[int]) -> bool:
+def _can_form_group(problem: Problem, members: Sequence[int]) -> bool:
     """Whether these nodes can all-reduce together, and are different machines.
 
     Agents on one machine share its processor, so a group of them would gain nothing. They are allowed if a user asks for

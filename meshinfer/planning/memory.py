@@ -1,4 +1,4 @@
-"""Memory that one seat needs on its node: weights, caches, activations of a prefill chunk, the runner itself.
+"""Memory that one seat needs on its node: weights, KV caches, activations of a prefill chunk, the runner itself.
 
 `seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that
 is asked for a lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds`
@@ -58,7 +58,7 @@ def seat_memory(
     terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
     cache = cache_bytes(card, seat.start, seat.end, *terms)
     if seat.ranks > 1:
-        # mlx-lm shards the layers and their caches; every rank holds the whole embedding, norms and LM head.
+        # mlx-lm shards the layers and their KV caches; every rank holds the whole embedding, norms and LM head.
         layers = [layer.weights.resident(arithmetic) for layer in card.layers[seat.start : seat.end]]
         weights += _bytes_per_rank(layers, seat.ranks) - sum(layers)
         caches = (cache_bytes(card, layer, layer + 1, *terms) for layer in range(seat.start, seat.end))
@@ -76,7 +76,7 @@ def seat_memory(
 
 
 def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
-    """Weights and caches of the draft model, which the first stage holds as well: it drafts for one session at a time.
+    """Weights and KV caches of the draft model, which the first stage holds as well: it drafts for one session at a time.
 
     Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
     is counted with it, though only the first one has it. It stops drafting when a session outgrows `context_tokens`.
@@ -99,7 +99,7 @@ def cache_bytes(
     arithmetic: bool | Arithmetic,
     prefill_chunk_tokens: int,
 ) -> int:
-    """Peak size of the caches of layers `[start, end)`, which they reach during prefill.
+    """Peak size of the KV caches of layers `[start, end)`, which they reach during prefill.
 
     The cache of a sliding window holds the window and one prefill chunk until the next step trims it
     (mlx-lm's `RotatingKVCache`): with a window of 128 tokens and chunks of 512, five times the window.
@@ -132,7 +132,7 @@ def activation_bytes(
     *,
     has_only_last_layer: bool = False,
 ) -> int:
-    """Peak of one prefill step above weights and caches.
+    """Peak of one prefill step above weights and KV caches.
 
     With the CPU kernels it is the larger one of
     - the arrays of an MLP (`ModelCard.prefill_elements_per_token`). The model's last layer runs no MLP for a prompt: a stage with
@@ -193,7 +193,7 @@ class RangeNeeds:
     """Memory needs of every layer range of a model on one kind of engine, without the runner's overhead."""
 
     layers: tuple[int, ...]
-    """Prefix sums: bytes (weights and caches) of the layers before each position, `layer_count + 1` of them."""
+    """Prefix sums: bytes (weights and KV caches) of the layers before each position, `layer_count + 1` of them."""
     first_bytes: int
     """What the first stage holds in addition to its layers: the embedding, and the draft model if there is one."""
     last_bytes: int

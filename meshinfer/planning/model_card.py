@@ -105,7 +105,7 @@ class ModelCard:
     embedding_row: TensorBytes = TensorBytes()
     """The row of the embedding that the first stage reads for one token."""
     prefill_elements_per_token: Count = 0
-    """Elements per token of a prompt that the CPU kernels hold at the same time, besides caches. 0: not known."""
+    """Elements per token of a prompt that the CPU kernels hold at the same time, besides KV caches. 0: not known."""
     tensor_degrees: Annotated[tuple[Annotated[int, between(2, 64)], ...], sized(0, 63)] = ()
     """Numbers of tensor ranks that divide its heads and widths, ascending. Empty if its layers cannot be sharded."""
     row_divided_bytes: Count = 0
@@ -127,7 +127,7 @@ class ModelCard:
         return total + (self.head.resident(arithmetic) if last else 0)
 
     def element_bytes(self, arithmetic: bool | Arithmetic) -> int:
-        """Size of one number in activations and caches."""
+        """Size of one number in activations and KV caches."""
         if arithmetic != Arithmetic.AS_STORED:
             return 4
         return 2 if self.weight_kind in BLOCK_KINDS else self.float_bytes_per_element  # earlier releases stored 4
@@ -135,7 +135,7 @@ class ModelCard:
     def cache_bytes(
         self, start: int, end: int, context_tokens: int, sessions: int, arithmetic: bool | Arithmetic
     ) -> int:
-        """Size of the caches of layers `[start, end)` for `sessions` full contexts."""
+        """Size of the KV caches of layers `[start, end)` for `sessions` full contexts."""
         tokens = -(-context_tokens // CACHE_BLOCK_TOKENS) * CACHE_BLOCK_TOKENS
         elements = 0
         for layer in self.layers[start:end]:

@@ -277,9 +277,9 @@ def _best_first(pipelines: Sequence[Plan], with_groups: Sequence[Plan]) -> list[
 
 def _is_clear_gain(pipeline: Plan, grouped: Plan) -> bool:
     assert grouped.prediction is not None
-    sums = grouped.prediction.output_tokens * fsum(stage.link_seconds for stage in grouped.prediction.stages)
+    all_reduces = grouped.prediction.output_tokens * fsum(stage.link_seconds for stage in grouped.prediction.stages)
     without, with_groups = pipeline.objective_seconds, grouped.objective_seconds
-    return with_groups + SLOWER_SUMS * sums < without or worth_moving(without, with_groups)
+    return with_groups + SLOWER_SUMS * all_reduces < without or worth_moving(without, with_groups)
 
 
 def _kept(

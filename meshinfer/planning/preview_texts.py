@@ -98,7 +98,7 @@ def reasons(
     `too_small` are the refusals of nodes that cannot hold the model alone, largest first.
     """
     choice = plans[0]
-    why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _wishes(constraints))
+    why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _restricting_options(constraints))
     verdicts = (why if each is choice else _why_not(topology, choice, each) for each in plans)
     return [
         _clip(verdict + _encoding(each) + _unencrypted(each) + _fetching(topology, card, each), 512)
@@ -125,7 +125,7 @@ def _why_kept(plans: Sequence[Plan]) -> str:
     return f"already running, and the fastest other plan is only {gain:.0%} faster: {_figures(plans[0])}"
 
 
-def _wishes(constraints: Constraints) -> str:
+def _restricting_options(constraints: Constraints) -> str:
     """The options that leave only some kinds of placements: ` with --strategy tensor`. Empty if there are none."""
     options = (
         ("strategy", constraints.strategy),
@@ -136,7 +136,7 @@ def _wishes(constraints: Constraints) -> str:
     return f" with {' and '.join(given)}" if given else ""
 
 
-def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[Refusal], wishes: str) -> str:
+def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[Refusal], options: str) -> str:
     choice = plans[0]
     assert choice.prediction is not None
     objective = choice.prediction.objective
@@ -163,7 +163,7 @@ def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[R
     links = f"{format_seconds(choice.predicted_hop_seconds)} of links per token"
     if objective == "fit":
         return f"{why_several}{len(choice.memory)} nodes are the minimum, in the order with the lowest latency: {links}"
-    return f"{why_several}these {len(choice.memory)} nodes are the fastest{wishes}: {_figures(choice)}, {links}"
+    return f"{why_several}these {len(choice.memory)} nodes are the fastest{options}: {_figures(choice)}, {links}"
 
 
 def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:

@@ -192,7 +192,7 @@ class StageHosts:
         speeds = tuple(traits.rates.layers for traits in ranks)
         # A group with one engine that computes in float32 sends float32.
         work = self.work(max(traits.arithmetic for traits in ranks))
-        chunk, run = self._sums(work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks))
+        chunk, run = self._prefix_sums(work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks))
         stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
         overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))
         embedding_chunk, embedding_step = (
@@ -224,22 +224,22 @@ class StageHosts:
             soonest=soonest,
         )
 
-    def _sums(
+    def _prefix_sums(
         self,
         work: ModelWork,
         speeds: tuple[NodeSpeed, ...],
         inner: LinkSpeed | None,
-        summing: tuple[float, bool],
+        all_reduce: tuple[float, bool],
         seconds_per_byte: float,
     ) -> tuple[tuple[int, ...], ...]:
         """(`StageHost.chunk`, `StageHost.run`): prefix sums over the blocks."""
-        key = (id(work), speeds, inner, summing, seconds_per_byte)
+        key = (id(work), speeds, inner, all_reduce, seconds_per_byte)
         if key in self._tables:
             return self._tables[key]
         terms, share = self.terms, 1 / len(speeds)
         reduce_step = reduce_chunk = 0
         if inner is not None:
-            (in_engine, in_ring), size = summing, work.activation_bytes_per_token
+            (in_engine, in_ring), size = all_reduce, work.activation_bytes_per_token
             reduce_step, reduce_chunk = (
                 2 * picoseconds(in_engine + all_reduce_seconds(len(speeds), tokens * size, inner, in_ring=in_ring))
                 for tokens in (terms.batch, terms.chunk_tokens)

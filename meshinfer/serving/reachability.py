@@ -1,7 +1,7 @@
 """Which nodes can be asked now, and calls that end as soon as the called node stops responding.
 
 A suspended machine still accepts calls but never answers. The deadline of a call is several seconds, since a slow
-answer is fine, but the mesh notices sooner that the node does not respond. The mesh does not notice when an agent
+reply is fine, but the mesh notices sooner that the node does not respond. The mesh does not notice when an agent
 responds and its runners do not: its firewall may drop every connection that others begin. Only the node that dials them
 can report that (`report_unanswered_dial`).
 """
@@ -48,19 +48,19 @@ def report_unanswered_dial(this_node: ThisNode, node: NodeId) -> None:
 async def while_within_reach(this_node: ThisNode, node: NodeId, ask: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `ask`, a call to `node`. Raises PeerLost as soon as `node` stops responding."""
     name = this_node.called(node)  # looked up now: once the node is lost, its name is unknown
-    answer: list[T] = []
+    reply: list[T] = []
     failure: MeshinferError | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_cancel_when_silent, this_node, node, nursery.cancel_scope)
         try:
-            answer.append(await ask())
+            reply.append(await ask())
         except MeshinferError as error:  # the nursery would wrap it in an exception group
             failure = error
-        # The answer may be an open channel. If the caller is cancelled now, it must still receive it to close it.
+        # The reply may be an open channel. If the caller is cancelled now, it must still receive it to close it.
         nursery.cancel_scope.shield = True
         nursery.cancel_scope.cancel()
-    if answer:
-        return answer[0]
+    if reply:
+        return reply[0]
     raise failure or PeerLost(f"node {name} does not answer any more")
 
 

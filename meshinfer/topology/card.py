@@ -56,7 +56,7 @@ class SeatReport:
     """Fraction of the seat's weights that are loaded."""
     promised_bytes: Count = 0
     resident_bytes: Count = 0
-    """Memory that the runner's weights and caches use now, as counted by its engine."""
+    """Memory that the runner's weights and KV caches use now, as counted by its engine."""
     sessions: Count = 0
     step_seconds: Annotated[float, finite(0)] = 0.0
     """Smoothed time of one decode step in this stage. 0 before the first step."""
@@ -184,7 +184,7 @@ class NodeCard:
     runner_overhead_bytes: Count
     """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
     computes_float32: bool
-    """The engine computes in float32: activations and caches take 4 bytes per element. For the device, see `is_cpu`."""
+    """The engine computes in float32: activations and KV caches take 4 bytes per element. For the device, see `is_cpu`."""
     load: Annotated[float, finite(0)]
     """Share of all cores' time that programs other than this node's agent and runners use, smoothed over half a minute.
     Not the system's load average: that includes the runners, and counts a process that waits briefly like one that

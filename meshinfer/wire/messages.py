@@ -1,4 +1,4 @@
-"""Control messages between agents: each RPC method with its request and its answer.
+"""Control messages between agents: each RPC method with its request and its reply.
 
 The version is part of a method's name (`lease/1`). A node answers `refused` to a method that it does not know,
 so that a newer peer can fall back to an older version.
@@ -56,7 +56,7 @@ VIEW_DIGESTS = "view-digests/1"
 
 @dataclass(frozen=True, slots=True)
 class ViewDigests:
-    """Answer: a digest for each slice of the peer's view (`mesh.view.SLICES`). The request is empty."""
+    """Reply: a digest for each slice of the peer's view (`mesh.view.SLICES`). The request is empty."""
 
     digests: Annotated[tuple[Annotated[bytes, sized(8, 8)], ...], sized(1, 256)]
 
@@ -78,7 +78,7 @@ class PullView:
 class ViewPulled:
     announcements: Annotated[tuple[SignedAnnouncement, ...], sized(0, 2048)]
     more: bool = False
-    """The answer reached the size limit. The caller should ask again for the rest."""
+    """The reply reached the size limit. The caller should ask again for the rest."""
 
 
 PING = "ping/1"
@@ -96,7 +96,7 @@ class PingForMe:
 
 @dataclass(frozen=True, slots=True)
 class PingedForYou:
-    """Answer: whether `target` answered before a short deadline. Either answer shows that the caller's own link works."""
+    """Reply: whether `target` answered before a short deadline. Either answer shows that the caller's own link works."""
 
     reached: bool
 
@@ -130,7 +130,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """Answer: the instance that exists or is being loaded."""
+    """Reply: the instance that exists or is being loaded."""
 
     instance_id: WireInstanceId
     epoch: Epoch
@@ -214,7 +214,7 @@ class InstanceRef:
 
 @dataclass(frozen=True, slots=True)
 class IdleTime:
-    """Answer: whether the instance is idle, and for how long it has been."""
+    """Reply: whether the instance is idle, and for how long it has been."""
 
     is_idle: bool
     seconds: Annotated[float, finite(0)] = 0.0
@@ -222,7 +222,7 @@ class IdleTime:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Answer: done. `freed_bytes` is the memory that was freed."""
+    """Reply: done. `freed_bytes` is the memory that was freed."""
 
     freed_bytes: Annotated[int, at_least(0)] = 0
 
@@ -276,7 +276,7 @@ class LinkProbe:
 
 @dataclass(frozen=True, slots=True)
 class LinkProbeOffer:
-    """Answer: the channel, and how much of the requested `bulk_bytes` is allowed.
+    """Reply: the channel, and how much of the requested `bulk_bytes` is allowed.
 
     A node allows no bursts while it is busy or when its budget is used up.
     """
@@ -333,7 +333,7 @@ class ModelFile:
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """Answer: a stored model's card and files."""
+    """Reply: a stored model's card and files."""
 
     card: ModelCard
     files: Annotated[tuple[ModelFile, ...], sized(1, 1024)]
@@ -376,7 +376,7 @@ class ShareRequest:
 
 @dataclass(frozen=True, slots=True)
 class ShareTaken:
-    """Answer, after some time at most."""
+    """Reply, after some time at most."""
 
     is_complete: bool
     """The node has all that can be fetched now. Otherwise it has to be asked again."""
@@ -389,7 +389,7 @@ CANCEL_PULL = "cancel-pull/1"
 
 @dataclass(frozen=True, slots=True)
 class PullCancelled:
-    """Answer to a `ModelInfoRequest`: the node pulls this model no more."""
+    """Reply to a `ModelInfoRequest`: the node pulls this model no more."""
 
     was_running: bool
 
@@ -438,7 +438,7 @@ class PiecesRequest:
 
 @dataclass(frozen=True, slots=True)
 class PiecesOffer:
-    """Answer: the channel, and which pieces the node has."""
+    """Reply: the channel, and which pieces the node has."""
 
     offer: ChannelOffer | None
     """None: the node has the model's files, but has not indexed them yet."""

@@ -5,7 +5,7 @@
     last stage → origin              Token
     first or last stage → origin     SessionFailed
 
-If the answer has to match a grammar, the last stage gets it first:
+If the response has to match a grammar, the last stage gets it first:
 
     origin → last stage              UseGrammar, at the end CancelSession
     last stage → origin              GrammarReady, or SessionFailed
@@ -95,7 +95,7 @@ class OpenSession:
     has_grammar: bool = False
     """The last stage has a grammar for this session (`UseGrammar`) and samples only tokens that it allows."""
     shares_caches: bool = True
-    """It may use what stages have kept of earlier sessions, and later ones may use its caches. Not for measurements."""
+    """It reads from and adds to the prefix cache. Off for measurements."""
     client: Annotated[str, sized(0, 64)] = ""
     """Names the program that asks, among those of this origin."""
     guesses: bool = True
@@ -111,7 +111,7 @@ class CancelSession:
 
 @dataclass(frozen=True, slots=True)
 class UseGrammar:
-    """Origin → last stage: the answer of this session, which is not open yet, has to match a grammar."""
+    """Origin → last stage: the response of this session, which is not open yet, has to match a grammar."""
 
     session_id: WireSessionId
     grammar: Annotated[str, sized(1, MAX_GRAMMAR_CHARS)]
@@ -119,7 +119,7 @@ class UseGrammar:
     emitted_ids: Annotated[tuple[TokenId, ...], sized(0, 2**22)] = ()
     """The tokens emitted so far if the session is reopened. They match the beginning of the grammar."""
     stop_token_ids: Annotated[tuple[TokenId, ...], sized(0, 64)] = ()
-    """Allowed exactly where the answer is complete."""
+    """Allowed exactly where the response is complete."""
 
 
 @dataclass(frozen=True, slots=True)

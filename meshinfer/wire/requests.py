@@ -1,4 +1,4 @@
-"""The request that every protocol adapter builds, and the events that answer it. Pure."""
+"""The request that every protocol adapter builds, and the events of its response. Pure."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ class GenerateRequest:
     deadline_seconds: float = 0.0
     """For the whole request; after it, the request fails with `deadline_exceeded`. 0: no limit."""
     least_context_tokens: int = 0
-    """Has no effect: an answer continues with any pool that holds its tokens. Earlier releases accept this argument."""
+    """Has no effect: a response continues with any pool that holds its tokens. Earlier releases accept this argument."""
     grammar: str = ""
-    """What the answer has to match, in the form of llguidance (`text.grammar.compiler`). Empty: anything."""
+    """What the response has to match, in the form of llguidance (`text.grammar.compiler`). Empty: anything."""
     is_open_ended: bool = False
-    """`max_new_tokens` is only what fitted, not what the client asked for: for information only, since any answer
+    """`max_new_tokens` is only what fitted, not what the client asked for: for information only, since any response
     ends where its pool cannot grow."""
     shares_caches: bool = True
-    """Its prompt may be answered from the caches of earlier requests."""
+    """Its prompt may hit the prefix cache."""
     client: str = ""
-    """Names the program that asks. Programs whose requests wait for the same instance take turns."""
+    """Identifies the client program, for fair queueing at an instance."""
     guesses: bool = True
     """Whether it may use speculative decoding."""
 
@@ -78,7 +78,7 @@ GenerateEvent = Waiting | Generated | Finished
 
 
 class GenerationFailed(MeshinferError):
-    """An answer that had begun cannot continue."""
+    """A response that had begun cannot continue."""
 
     code = "generation_failed"
 

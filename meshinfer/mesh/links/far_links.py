@@ -55,7 +55,7 @@ class FarLinks:
         """
         self._transport, self._topology, self._dial = transport, topology, dial
         self._own = transport.node_id
-        self._on_more_to_tell = on_more_to_tell
+        self._on_priority_change = on_more_to_tell
         self._wanted: OrderedDict[NodeId, None] = OrderedDict()
         """Requested targets, at most `MAX_WANTED`; the least recently requested first."""
         self._asked_at: dict[NodeId, float] = {}
@@ -103,7 +103,7 @@ class FarLinks:
             self._wanted.move_to_end(target)
             has_capacity = len(connected) < FULL_MESH_NODES + MAX_WANTED
             if is_new and target in connected:
-                self._on_more_to_tell()
+                self._on_priority_change()
             elif is_new and has_capacity and target in self._topology().by_id:
                 self._dial(target)
         while len(self._wanted) > MAX_WANTED:

@@ -225,10 +225,10 @@ class LinkProber:
 
     def _update_announced(self, now: float) -> None:
         """Update the announced figures from the estimates, and log links that become degraded or recover."""
-        news: set[LinkChange] = set()
+        changes: set[LinkChange] = set()
         for peer, state in self._states.items():
             was_degraded = state.announced.degraded
-            news.add(state.update_announced(now))
+            changes.add(state.update_announced(now))
             if state.announced.degraded != was_degraded:
                 log.log(
                     logging.INFO if was_degraded else logging.WARNING,
@@ -238,9 +238,9 @@ class LinkProber:
                     format_bytes(state.current.bandwidth_out.value),
                     format_seconds(state.current.rtt.value),
                 )
-        if "first" in news:
+        if "first" in changes:
             self._on_change()
-        elif "drift" in news:
+        elif "drift" in changes:
             self._on_drift()
 
     # --- probing --------------------------------------------------------------------------------

@@ -51,7 +51,7 @@ class Use:
     queue_since: float | None = None
 
     def seen(self, sessions: int, places: int, now: float) -> Use:
-        """The usage at `now`, when `sessions` run or wait for `places`."""
+        """The usage at `now`, when `sessions` run or wait for `places` slots."""
 
         def since(before: float | None) -> float:
             return now if before is None else before
@@ -84,26 +84,26 @@ class Demand:
         self._asked: dict[InstanceId, float] = {}
         """For how long clients want idle instances to stay, in seconds."""
         self._retry_at: dict[ModelId, float] = {}
-        this_node.transport.serve(KEEP_LOADED, self._on_wish)
+        this_node.transport.serve(KEEP_LOADED, self._on_keep_loaded)
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
         """Free the instances of a model when they have been idle for this long. Ignores nodes that do not answer."""
         for instance in self._this_node.instances():
             if instance.placement.model_id == model_id:
-                decides, wish = instance.placement.seats[0].node_id, KeepLoaded(instance.instance_id, seconds)
-                if decides == self._this_node.node_id:
+                first_node, request = instance.placement.seats[0].node_id, KeepLoaded(instance.instance_id, seconds)
+                if first_node == self._this_node.node_id:
                     self._asked[instance.instance_id] = seconds
                     continue
                 try:
-                    await self._this_node.mesh.call(decides, KEEP_LOADED, encode(wish), CALL_SECONDS)
+                    await self._this_node.mesh.call(first_node, KEEP_LOADED, encode(request), CALL_SECONDS)
                 except MeshinferError as error:
                     log.info("the keep-alive of %s could not be set: %s", model_id, error)
 
-    async def _on_wish(self, _peer: NodeId, payload: bytes) -> bytes:
+    async def _on_keep_loaded(self, _peer: NodeId, payload: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
-        wish = decode(KeepLoaded, payload)
-        if self._this_node.instance(wish.instance_id):
-            self._asked[wish.instance_id] = wish.seconds
+        request = decode(KeepLoaded, payload)
+        if self._this_node.instance(request.instance_id):
+            self._asked[request.instance_id] = request.seconds
         return b""
 
     async def run(self) -> None:
@@ -117,7 +117,7 @@ class Demand:
                     continue
                 now = trio.current_time()
                 instances = self._this_node.instances()
-                self._look(instances, now)
+                self._update_usage(instances, now)
                 for instance in instances:
                     use = self._uses.get(instance.instance_id, Use())
                     if self._is_unneeded(instance, use, instances, now):
@@ -126,7 +126,7 @@ class Demand:
                         self._retry_at[instance.placement.model_id] = now + RETRY_SECONDS
                         tasks.start_soon(self._add, instance, instances)
 
-    def _look(self, instances: Sequence[Instance], now: float) -> None:
+    def _update_usage(self, instances: Sequence[Instance], now: float) -> None:
         present = {instance.instance_id for instance in instances}
         self._added &= present
         self._asked = {instance_id: seconds for instance_id, seconds in self._asked.items() if instance_id in present}

@@ -4,7 +4,7 @@ Every node scores all members for the key and sorts them. Nodes that see the sam
 and a member that leaves moves only the keys for which it was first. Thaler & Ravishankar, "A Name-Based Mapping Scheme
 for Rendezvous" (1996).
 
-The election only avoids duplicate work and finds warm caches. Leases make placing safe, so it does no harm if two nodes
+The election only avoids duplicate work and finds warm prefix caches. Leases make placing safe, so it does no harm if two nodes
 see different members for a moment.
 """
 

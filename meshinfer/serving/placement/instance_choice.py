@@ -58,7 +58,7 @@ class InstanceChoice:
         has_slot = self._requests[instance.instance_id] < instance.placement.concurrency
         return tokens + self._tokens[instance.instance_id] if has_slot else tokens
 
-    def _busyness(self, instance: Instance) -> float:
+    def _load(self, instance: Instance) -> float:
         """Sessions that run or wait, per slot. Other nodes' counts arrive up to some seconds late, own ones at once."""
         return max(instance.sessions, self._requests[instance.instance_id]) / instance.placement.concurrency
 
@@ -69,11 +69,9 @@ class InstanceChoice:
         here = known.pop(instance.instance_id, None)
         return (
             here is not None
-            and self._busyness(here) > 1
+            and self._load(here) > 1
             and any(
-                each.state == "ready"
-                and each.placement.pool_tokens >= placement.pool_tokens
-                and self._busyness(each) < 1
+                each.state == "ready" and each.placement.pool_tokens >= placement.pool_tokens and self._load(each) < 1
                 for each in known.values()
             )
         )
@@ -96,8 +94,8 @@ class InstanceChoice:
                 order[instance.state],
                 # It may still hold the KV cache of a response in progress.
                 begun is None or begun.instance is None or instance.instance_id != begun.instance.instance_id,
-                instance.instance_id != warm or self._busyness(instance) >= 1,
-                self._busyness(instance),
+                instance.instance_id != warm or self._load(instance) >= 1,
+                self._load(instance),
                 instance.instance_id,
             ),
             default=None,
@@ -107,7 +105,7 @@ class InstanceChoice:
 BLOCK_TOKENS = 64
 """Prefixes are tracked in blocks of this length."""
 MOST_BLOCKS = 16384
-"""A million tokens, in some 2 MB. The caches of all instances together rarely hold more."""
+"""A million tokens, in some 2 MB. The prefix caches of all instances together rarely hold more."""
 
 
 class WarmInstances:
@@ -122,23 +120,23 @@ class WarmInstances:
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId) -> None:
         """Call this when `instance_id` has prefilled these tokens."""
-        for beginning in _beginnings(model_id, token_ids):
-            self._instances[beginning] = instance_id
-            self._instances.move_to_end(beginning)
+        for prefix in _prefixes(model_id, token_ids):
+            self._instances[prefix] = instance_id
+            self._instances.move_to_end(prefix)
         while len(self._instances) > MOST_BLOCKS:
             self._instances.popitem(last=False)
 
     def find(self, model_id: ModelId, token_ids: Sequence[int]) -> InstanceId | None:
         """The instance that has prefilled the longest prefix of these tokens."""
         found = None
-        for beginning in _beginnings(model_id, token_ids):
-            if beginning not in self._instances:
+        for prefix in _prefixes(model_id, token_ids):
+            if prefix not in self._instances:
                 break
-            found = self._instances[beginning]
+            found = self._instances[prefix]
         return found
 
 
-def _beginnings(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:
+def _prefixes(model_id: ModelId, token_ids: Sequence[int]) -> Iterator[int]:
     """A digest of each prefix that consists of whole blocks, the shortest first."""
     digest = hash(model_id)
     for start in range(0, len(token_ids) - BLOCK_TOKENS + 1, BLOCK_TOKENS):

@@ -70,9 +70,9 @@ def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
     """How many times as fast `other` is. Assumed speeds are slow on purpose, so the measured steps must confirm it."""
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
     stages = fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
-    sums = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
+    all_reduces = fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
     hops = fsum(hop.seconds for hop in running.hops if not hop.assumed)
-    return min(running.objective_seconds / other.objective_seconds, (stages + sums + hops) / other.tpot_seconds)
+    return min(running.objective_seconds / other.objective_seconds, (stages + all_reduces + hops) / other.tpot_seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class SlowPlacements:
             self._found_best = {key: each for key, each in self._found_best.items() if key in present}
             for instance in filter(self._may_move, instances):
                 try:
-                    await self._look_at(instance)
+                    await self._evaluate(instance)
                 except MeshinferError as error:
                     log.info("%s cannot be moved: %s", instance.placement.model_id, error)
 
@@ -122,7 +122,7 @@ class SlowPlacements:
             and next(loaded_ahead(instance.instance_id, node.mesh.topology()), None) is None
         )
 
-    async def _look_at(self, instance: Instance) -> None:
+    async def _evaluate(self, instance: Instance) -> None:
         now, cards = trio.current_time(), self._this_node.mesh.topology().by_id
         speeds = [(cards[node].speeds, cards[node].slowdown) for node in instance.placement.node_ids if node in cards]
         before, planned_at = self._found_best.get(instance.instance_id, (None, now))

@@ -84,7 +84,7 @@ class Answering:
     async def _attempt_until_done(self, wait_for: Callable[[Collection[ModelId]], None]) -> None:
         attempts, mesh = self.attempts, self.this_node.mesh
         watch = mesh.changes()
-        avoid, told = frozenset[NodeId](), ""
+        avoid, logged = frozenset[NodeId](), ""
         while True:
             instance = None
             try:
@@ -107,10 +107,10 @@ class Answering:
                 what = error.what  # the advice in the full text is for clients
             if pause is None:
                 continue
-            if what != told:
+            if what != logged:
                 text = "request %s was interrupted after %d tokens and will continue: %s"
                 log.info(text, self.request.session_id, len(attempts.log.emitted), what)
-                told = what
+                logged = what
             if pause.phase != "repairing" or instance is None:
                 self.events.send_nowait(Waiting(pause.phase, 0.0))
             elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
@@ -227,30 +227,30 @@ class Answering:
         leads = channels.instance.placement.leads
         ends = {leads[0].node_id, leads[-1].node_id}
         timeout = SILENCE_SECONDS
-        look_at = trio.current_time() + MOVE_SECONDS
+        poll_at = trio.current_time() + MOVE_SECONDS
         """When to check whether another instance has a free slot; infinite once this one has admitted the request."""
         while True:
-            heard = None
+            received = None
             with trio.move_on_after(timeout):
                 try:
-                    heard = await records.receive()
+                    received = await records.receive()
                 except trio.EndOfChannel:
                     break
-            if heard is not None:
+            if received is not None:
                 self.progressed()
-                if reason := await self._take(*heard):
+                if reason := await self._take(*received):
                     return reason
-                timeout, record = SILENCE_SECONDS, heard[1]
+                timeout, record = SILENCE_SECONDS, received[1]
                 if not (isinstance(record, Prefilled) and record.waiting):
-                    look_at = math.inf
+                    poll_at = math.inf
                     continue
             else:
                 timeout = SILENCE_POLL_SECONDS
-            if trio.current_time() >= look_at and not emitted:
-                look_at += MOVE_SECONDS
+            if trio.current_time() >= poll_at and not emitted:
+                poll_at += MOVE_SECONDS
                 if self.planner.choice.has_place_elsewhere(channels.instance):
                     raise FreePlaceElsewhere("another instance has a free slot")
-            if heard is not None:
+            if received is not None:
                 continue
             # A stopped machine keeps its sockets open. A silent session alone proves nothing: another one's long prompt
             # may be in front of it.

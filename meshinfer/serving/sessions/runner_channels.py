@@ -90,7 +90,7 @@ class InstanceChannels:
         """Grammars not yet sent to the last stage."""
         self._waiting: dict[SessionId, OpenSession] = {}
         """Sessions that are opened when the last stage has prepared their grammars."""
-        self._told: dict[SessionId, list[_ToStage]] = {}
+        self._informed: dict[SessionId, list[_ToStage]] = {}
         """The stages that know of each session."""
         self._to_cancel: deque[tuple[_ToStage, SessionId]] = deque()
         """Sessions that ended here and must be cancelled at that stage. Never more than were open when the record that
@@ -136,9 +136,9 @@ class InstanceChannels:
             self.idle_since = trio.current_time()
         for unsent in (self._grammars, self._waiting, self._to_open):
             unsent.pop(session_id, None)
-        told = self._told.pop(session_id, [])
-        if cancel and told:
-            self._to_cancel += ((stage, session_id) for stage in told)
+        informed = self._informed.pop(session_id, [])
+        if cancel and informed:
+            self._to_cancel += ((stage, session_id) for stage in informed)
             self._has_records.set()
 
     async def run(self, this_node: ThisNode) -> None:
@@ -203,9 +203,9 @@ class InstanceChannels:
             return None
         session_id = next(iter(unsent))
         stage = self._last if unsent is self._grammars else self._first
-        told = self._told.setdefault(session_id, [])
-        if stage not in told:
-            told.append(stage)
+        informed = self._informed.setdefault(session_id, [])
+        if stage not in informed:
+            informed.append(stage)
         return stage, unsent.pop(session_id)
 
     async def _read(self, node: NodeId, channel: OriginChannel) -> None:
