@@ -414,6 +414,8 @@ RENAMED = {
     "serving.runner_watch:RunnerWatch": "serving.seats.runner_progress:RunnerProgress",
     "api.app:Address": "api.app:ApiAddress",
     "api.generation:reserved_context": "retired.api:reserved_context",
+    "api.ollama_models:CARD_SECONDS": "api.models:CARD_SECONDS",
+    "api.openai_request:MAX_BIASES": "api.sampling_options:MAX_BIASES",
     "api.generation:Prepared": "api.generation:PreparedSessions",
     "api.answer:InFlight": "api.generation:InFlight",
     "api.control:prediction_to_json": "api.previews:prediction_to_json",

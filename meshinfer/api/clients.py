@@ -16,7 +16,7 @@ EXAMPLE_MODEL = "llama-3.2-1b"
 """For a mesh without models."""
 
 AGENT_CONTEXT = 32768
-"""Tokens. Coding agents begin with some 12,000 and add the files that they read."""
+"""In tokens. Coding agents begin with about 12,000 and add the files that they read."""
 
 _AGENT_HINT = "Coding agents need a model with a context of 16,384 tokens or more."
 

@@ -1,7 +1,7 @@
 """Which apps and host names of other origins may use the API, and the CORS headers for them. Pure.
 
 Browsers, and desktop apps that are made of web pages (Obsidian, VS Code, Tauri), name the origin of a page in each
-request and let the page read a response only if its CORS headers name that origin. So an app of another origin gets in
+request and let the page read a response only if its CORS headers name that origin. So an app of another origin is allowed
 with the API key, or by name: `--allow-origin app://obsidian.md`. There is no wildcard, because every page on the web would
 match it. Credentials are never allowed, so a browser sends no cookie with a request that needs a preflight.
 """

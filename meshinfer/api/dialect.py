@@ -66,7 +66,7 @@ class GenerationInput:
     template_arguments: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """Further variables for the chat template, such as `enable_thinking`."""
     choices: int = 1
-    """Number of independent completions to each prompt. Those to the first prompt come first."""
+    """Number of independent completions to each prompt. The first prompt's come first."""
     max_new_tokens: int | None = None
     """None: as many as fit into the usable context. 0: only check the prompt."""
     stops: tuple[str, ...] = ()
@@ -167,7 +167,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One complete completion."""
+    """A finished completion."""
 
     text: str
     delta: TextDelta

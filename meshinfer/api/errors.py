@@ -163,7 +163,7 @@ def openai_body(error: MeshinferError) -> dict[str, Any]:
     param = error.param if isinstance(error, BadParameter) else None
     message = str(error)
     if isinstance(error, ContextExceeded) and error.prompt_tokens:
-        # OpenAI's wording. LiteLLM and many agents look for them, and then compact the conversation.
+        # OpenAI's wording. LiteLLM and many agents look for it, and then compact the conversation.
         tokens, most = error.prompt_tokens
         message = (
             f"This model's maximum context length is {most + 1} tokens. "

@@ -1,7 +1,7 @@
 """Runs one request from `GenerationInput` to the last token, independent of protocol and HTTP.
 
 `Generation.run` shows the steps: load the tokenizer, tokenize the prompt, check it against the usable context, and
-run one session per answer, a few at a time. It reports events to an unbuffered channel, so a client that reads
+run one session per completion, a few at a time. It reports events to an unbuffered channel, so a client that reads
 slowly slows down only its own sessions. Errors are reported instead of raised, so that they can be encoded in the
 client's protocol.
 """
@@ -115,7 +115,7 @@ class Generation:
                 async with trio.open_nursery() as nursery:
                     for index in range(len(prepared.requests)):
                         await free.acquire()
-                        nursery.start_soon(self._run_answer, index, prepared, report, free)
+                        nursery.start_soon(self._run_completion, index, prepared, report, free)
                 if self.ask.keep_alive_seconds is not None:
                     await self._backend.keep_loaded(self.ask.model_id, self.ask.keep_alive_seconds)
                 if self.ask.unload:
@@ -186,7 +186,7 @@ class Generation:
 
         def request(prompt: Prompt, answer: int) -> GenerateRequest:
             available = usable - len(prompt.token_ids)
-            # With a given seed, a prompt in a list is answered as it would be alone.
+            # With a given seed, a prompt in a list gets the same completion as it would alone.
             answer_seed = seed_for(seed, answer if ask.seed is None else answer % ask.choices)
             return GenerateRequest(
                 session_id=self.session_ids[answer],
@@ -204,15 +204,17 @@ class Generation:
                 client=self.client,
             )
 
-        of_answers = [prompts[answer // ask.choices] for answer in range(ask.answers)]
+        prompt_by_completion = [prompts[answer // ask.choices] for answer in range(ask.answers)]
         requests: list[GenerateRequest] = []
-        for answer, prompt in enumerate(of_answers):
+        for answer, prompt in enumerate(prompt_by_completion):
             requests.append(request(prompt, answer))
             if len(requests) % _REQUESTS_PER_TURN == 0:
                 await trio.lowlevel.checkpoint()
-        return PreparedSessions(model, tuple(requests), tuple(prompt.echo for prompt in of_answers), ask.stops)
+        return PreparedSessions(
+            model, tuple(requests), tuple(prompt.echo for prompt in prompt_by_completion), ask.stops
+        )
 
-    async def _run_answer(
+    async def _run_completion(
         self,
         index: int,
         prepared: PreparedSessions,

@@ -63,7 +63,7 @@ class InferenceApi:
         recent: RecentRequests | None = None,
         library: TextLibrary | None = None,
     ) -> None:
-        """`recent` lists the requests for others."""
+        """`recent` records the requests, for `GET /events`."""
         self._backend, self._settings, self._metrics = backend, settings, metrics
         self._library = library or TextLibrary()
         self._in_flight = InFlight(settings.request_queue_limit, recent)

@@ -89,7 +89,7 @@ class ModelsApi(Endpoints):
                 "models": [{**entry_to_json(entry), "context_length": contexts.get(entry.model_id)} for entry in held],
                 "transfers": transfers,
                 "known": [asdict(model) for model in KNOWN],
-                # The page is for clients with a base URL that lacks the `/v1`.
+                # OpenAI's list is for clients with a base URL that lacks the `/v1`.
                 **self._page(held, contexts),
             }
         )

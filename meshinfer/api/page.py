@@ -1,6 +1,6 @@
 """GET /: the web UI, and GET /docs: the API reference. Their files are in `api/web`; they are plain ES modules and load nothing from elsewhere.
 
-The two documents name all other files below a digest of the whole page, so a browser keeps those files for good: the
+The two documents name all other files below a digest of the whole page, so a browser caches those files indefinitely: the
 next visit costs one request, and a new version of the node never runs with files of an old one.
 
 The files contain nothing about this node, so they need no API key. The page asks the API for the rest, and shows a form
@@ -48,7 +48,7 @@ _HEADERS = {
     "cache-control": "no-cache",
     "vary": "accept, accept-encoding",
 }
-_FOR_GOOD = "public, max-age=31536000, immutable"
+_IMMUTABLE = "public, max-age=31536000, immutable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class PageApi(Endpoints):
         name = request.path_params["name"]
         response = self._respond(request, name.removeprefix(self._folder))
         if name.startswith(self._folder):
-            response.headers["cache-control"] = _FOR_GOOD
+            response.headers["cache-control"] = _IMMUTABLE
         return response
 
     def _document(self, request: Request, name: str) -> Response:

@@ -19,7 +19,7 @@ from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.topology.graph import Topology
 
-# Maximum number of stop strings. OpenAI allows 4, other servers up to 32.
+# OpenAI allows 4 stop strings, other servers up to 32.
 MAX_STOPS = 32
 # The longest conversations of agents have a few thousand.
 MAX_MESSAGES = 10_000
@@ -201,7 +201,7 @@ def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[
     """The variables by which chat templates switch reasoning. Models without such a switch ignore them.
 
     Args:
-        thinks: whether the model reasons before it answers; None: as `effort` says.
+        thinks: whether the model reasons before it responds; None: as `effort` says.
         effort: from `none` to `max`; None: the model's own.
     """
     thinks = effort != "none" if thinks is None and effort is not None else thinks

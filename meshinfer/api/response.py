@@ -227,7 +227,7 @@ class ProgressLines:
             last: the last line, if it succeeded. Otherwise that is the `error_body`.
             error_body: in the format of the protocol.
             status_wait_seconds: how long the HTTP status waits for an early failure.
-            has_begun: whether early failures are over.
+            has_begun: whether the job is past its early failures, so that the status can be sent.
         """
         self._job, self._line, self._last, self._error_body = job, line, last, error_body
         self._status_wait_seconds, self._has_begun = status_wait_seconds, has_begun

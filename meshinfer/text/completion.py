@@ -62,7 +62,7 @@ class TextAnswer:
             prompt_ids: the prompt, which may end inside reasoning.
             tools: the functions that the model may call.
             parallel_calls: the completion may continue after a call.
-            stop_token_ids: tokens that end this answer besides the model's own.
+            stop_token_ids: tokens that end this completion besides the model's own.
             continues: the completion continues a text, so a space at its start counts.
         """
         self._model = model
@@ -131,10 +131,10 @@ class TextAnswer:
             elif part.kind == "reasoning":
                 reasoning += "".join([piece.text for piece in part.pieces])
             else:
-                text += self._for_reader(part.pieces)
+                text += self._visible_text(part.pieces)
         return self._merge(TextDelta("", reasoning=reasoning, tool_calls=tuple(calls)), text)
 
-    def _for_reader(self, pieces: Sequence[AnswerPiece]) -> str:
+    def _visible_text(self, pieces: Sequence[AnswerPiece]) -> str:
         for piece in pieces:
             self._characters += len(piece.text)
             self._waiting.extend((self._characters, token) for token in piece.tokens)

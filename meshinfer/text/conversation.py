@@ -12,7 +12,7 @@ same texts are arranged in a way that the template knows, with the smallest chan
 | `system_in_user`| also, the system text begins the first user message                                       |
 
 Then the same steps are tried with the text before a call as a part of the reasoning, because gpt-oss writes only one of
-them. Conversations with functions have a further form, in which calls and results are text (`tool_calls.rendering`).
+them. Conversations with tools have a further form, in which calls and results are text (`tool_calls.rendering`).
 
 Many templates drop a later system message without an error. That counts as a rejection too.
 """

@@ -11,7 +11,7 @@ How a token's bytes are found depends on the tokenizer's decoder:
 | ByteLevel     | its characters, mapped through GPT-2's table of 256 printable stand-ins  |
 | ByteFallback  | `<0x41>` is the byte 0x41; other tokens as below                         |
 | anything else | what the decoder adds for it after an ordinary token (the *anchor*), so  |
-|               | that a leading space is kept. The first token of an answer is decoded    |
+|               | that a leading space is kept. A completion's first token is decoded      |
 |               | alone, since such decoders strip the first space of a text               |
 
 The `DecodeStream` of `tokenizers` is not suitable: it cannot flush, so a completion that ends inside a character loses it; it

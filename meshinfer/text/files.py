@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import CorruptModel
@@ -55,7 +55,7 @@ def read_object(path: Path) -> dict[str, Any]:
         raise CorruptModel(f"{path} is not JSON: {error}", do="pull the model again") from error
     if not isinstance(value, dict):
         raise CorruptModel(f"{path} holds a {type(value).__name__}", expected="a JSON object")
-    return cast("dict[str, Any]", value)
+    return value
 
 
 def tokenizer_time(directory: Path) -> int:
@@ -97,12 +97,12 @@ def _by_name(setting: Any) -> dict[str, str]:
     if isinstance(setting, str):
         setting = {"default": setting}
     if isinstance(setting, list):  # [{"name": …, "template": …}]
-        entries = [cast("dict[str, Any]", entry) for entry in cast("list[Any]", setting) if isinstance(entry, dict)]
-        setting = {entry.get("name"): entry.get("template") for entry in entries}
+        setting = {entry.get("name"): entry.get("template") for entry in setting if isinstance(entry, dict)}
     if not isinstance(setting, dict):
         return {}
-    named = cast("dict[Any, Any]", setting)
     # A template that was copied from a file may have its byte order mark.
     return {
-        str(name): source.removeprefix("\ufeff") for name, source in named.items() if isinstance(source, str) and source
+        str(name): source.removeprefix("\ufeff")
+        for name, source in setting.items()
+        if isinstance(source, str) and source
     }

@@ -1,6 +1,6 @@
 """Parses channel-based output, such as gpt-oss's Harmony format, into visible text, reasoning and tool calls. Pure.
 
-gpt-oss writes one message per channel. A call names its function in the header, before or after the channel. What
+gpt-oss writes one message per channel. A call names its function in the header, before or after the channel. A
 `commentary` without a recipient introduces calls, and is visible text like `final`:
 
     <|channel|>analysis<|message|>The user asks …<|end|><|start|>assistant<|channel|>final<|message|>Paris.<|return|>
@@ -22,7 +22,7 @@ from meshinfer.text.tool_calls.parser import Definitions, ToolCall, arguments_te
 _MESSAGE, _START, _CHANNEL = "<|message|>", "<|start|>", "<|channel|>"
 _ENDS = ("<|end|>", "<|eom|>")
 _RECIPIENT = re.compile(r"to=([^\s<]+)")
-_READERS = ("user", "commentary")
+_VISIBLE_RECIPIENTS = ("user", "commentary")
 _FUNCTIONS = "functions."
 
 
@@ -84,7 +84,7 @@ class ChannelParts:
 
     def _state_after(self, header: str) -> PartKind | Literal["call"]:
         recipient = _recipient(header)
-        if recipient and recipient not in (*_READERS, "self"):
+        if recipient and recipient not in (*_VISIBLE_RECIPIENTS, "self"):
             return "call" if self._form else "reasoning"
         _, channel, name = header.rpartition(_CHANNEL)
         if channel:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Container
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, cast
 
 import msgspec
 
@@ -93,7 +92,7 @@ def _can_infill(directory: Path, written_ns: int) -> bool:
     except msgspec.DecodeError:  # loading the tokenizer reports it
         return False
     listed = read_object(directory / "tokenizer_config.json").get("added_tokens_decoder")
-    entries = cast("dict[str, Any]", listed).values() if isinstance(listed, dict) else ()
+    entries = listed.values() if isinstance(listed, dict) else ()
     names = [entry.get("content") for entry in entries if isinstance(entry, dict)]
     return bool(infill_form([*names, *(token.content for token in added)]))
 

@@ -32,9 +32,9 @@ class TextLibrary:
         self._load = load or _load_here
         self._models: OrderedDict[tuple[Path, int], TextSide] = OrderedDict()
         """At most KEPT, most recently used last; the key is the directory and the time its tokenizer was written."""
-        self._looked: dict[Path, tuple[float, int]] = {}
+        self._checked: dict[Path, tuple[float, int]] = {}
         """When each tokenizer was written, and when that was read."""
-        self._unasked: Path | None = None
+        self._preloaded: Path | None = None
         """The directory of the preloaded model, until it is requested."""
         self._loading = trio.Lock()
         """One load at a time: two requests for one model share it, and two models do not double the peak memory."""
@@ -46,8 +46,8 @@ class TextLibrary:
             CorruptModel: see `TextModel.load`.
             DeadlineExceeded: the disk did not deliver the files in time.
         """
-        if directory == self._unasked:
-            self._unasked = None
+        if directory == self._preloaded:
+            self._preloaded = None
         return await self._loaded(directory)
 
     async def load_ahead(self, directory: Path) -> None:
@@ -56,20 +56,20 @@ class TextLibrary:
         It replaces an earlier preloaded model that was never requested. No other model is evicted for it.
         """
         known = {path for path, _ in self._models}
-        if directory in known or len(known - {self._unasked}) >= KEPT:
+        if directory in known or len(known - {self._preloaded}) >= KEPT:
             return
-        for key in [key for key in self._models if key[0] == self._unasked]:
+        for key in [key for key in self._models if key[0] == self._preloaded]:
             self._drop(key)
-        self._unasked = directory
+        self._preloaded = directory
         await self._loaded(directory)
 
     async def _loaded(self, directory: Path) -> TextSide:
         try:
             with trio.fail_after(LOAD_SECONDS):
-                looked_at, written_ns = self._looked.get(directory, (-math.inf, 0))
-                if trio.current_time() > looked_at + SAME_SECONDS:
+                checked_at, written_ns = self._checked.get(directory, (-math.inf, 0))
+                if trio.current_time() > checked_at + SAME_SECONDS:
                     written_ns = await trio.to_thread.run_sync(tokenizer_time, directory)
-                    self._looked[directory] = trio.current_time(), written_ns
+                    self._checked[directory] = trio.current_time(), written_ns
                 key = (directory, written_ns)
                 async with self._loading:
                     if key not in self._models:
@@ -87,7 +87,7 @@ class TextLibrary:
 
     def _drop(self, key: tuple[Path, int]) -> None:
         del self._models[key]
-        self._looked.pop(key[0], None)
+        self._checked.pop(key[0], None)
 
 
 def _load_here(directory: Path) -> TextSide:

@@ -39,7 +39,7 @@ class Vocabulary(Protocol):
 
 
 class TokenizerFacts:
-    """Looks like a tokenizer to the functions of mlx-lm that recognise markers."""
+    """A stand-in for a tokenizer, for the functions of mlx-lm that recognise markers."""
 
     def __init__(self, chat_template: str, vocabulary: Vocabulary) -> None:
         self.chat_template = chat_template
@@ -94,7 +94,7 @@ class FunctionTemplate:
 
 
 def function_template(name: Any) -> FunctionTemplate | None:
-    """The template that a model's settings name; None if mlx-lm has only other facts under this name."""
+    """The template that a model's settings name; None if mlx-lm has no template function of this name."""
     return FunctionTemplate(name) if isinstance(name, str) and _function(name) is not None else None
 
 
@@ -133,7 +133,7 @@ def call_parser_name(facts: TokenizerFacts) -> str | None:
 
 @cache
 def call_parser(name: str) -> Callable[[str, Any], Any] | None:
-    """mlx-lm's function that parses what stands between the markers of a call. It raises any kind of error.
+    """mlx-lm's function that parses the text between the markers of a call. It may raise any error.
 
     The first call takes some milliseconds.
     """

@@ -61,7 +61,7 @@ MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
-"""Upper limits for a model's suggested sampling. Its repetition penalty is ignored: it would change completions at temperature 0."""
+"""Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""
 
 _ANCHOR = "☺"
 """Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
@@ -212,7 +212,7 @@ class TextModel(TextSide):
         shield = Shield.over(self._secret_names, [given, tools, template_arguments])
         turns = self._turns_with_tools if tools else self._turns
         guarded = shield.guard(given)
-        end_of_text = 3 * shield.mark  # less occurs in guarded texts
+        end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
         if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
         forms, shown = turns.prepare(guarded, shield.guard(tools))

@@ -99,7 +99,7 @@ def earliest(text: str, words: Sequence[str]) -> tuple[int, str] | None:
 
 
 MAX_HELD_SPACE = 64
-"""Whitespace that may belong to a marker. Each token after it goes through all of it."""
+"""Most whitespace that is held back before a possible marker. Each further token scans all of it again."""
 
 
 @dataclass(frozen=True, slots=True)

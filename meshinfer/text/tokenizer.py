@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
@@ -58,7 +58,7 @@ def load_tokenizer(
     named = _default_names(tokenizer, settings, config) | _named_tokens(settings)
     extra = _extra_tokens(settings)
     if isinstance(listed, dict):
-        added = _by_id(cast("dict[str, Any]", listed))
+        added = _by_id(listed)
     else:
         special = {*map(_text, named.values()), *map(_text, extra)}
         by_id = sorted((token_id, text) for text, token_id in legacy.items() if type(token_id) is int)
@@ -132,13 +132,13 @@ def _named_tokens(settings: Mapping[str, Any]) -> dict[str, Any]:
     extra = settings.get("extra_special_tokens")
     named = {key: value for key, value in settings.items() if key.endswith("_token")}
     if isinstance(extra, dict):
-        named |= cast("dict[str, Any]", extra)
+        named |= extra
     return {name: value for name, value in named.items() if _text(value)}
 
 
 def _extra_tokens(settings: Mapping[str, Any]) -> list[Any]:
     extra = settings.get("extra_special_tokens") or settings.get("additional_special_tokens")
-    return [value for value in cast("list[Any]", extra) if _text(value)] if isinstance(extra, list) else []
+    return [value for value in extra if _text(value)] if isinstance(extra, list) else []
 
 
 def _by_id(listed: Mapping[str, Any]) -> list[AddedToken]:
@@ -166,11 +166,11 @@ def _add_missing(tokenizer: Tokenizer, added: list[AddedToken], named: Mapping[s
 
 
 def _added_token(value: Any, *, special: bool) -> AddedToken:
-    given = cast("dict[str, Any]", value) if isinstance(value, dict) else {}
+    given = value if isinstance(value, dict) else {}
     flags = {name: bool(given[name]) for name in _FLAGS if given.get(name) is not None}
     return AddedToken(_text(value), **({"special": special} | flags))
 
 
 def _text(value: Any) -> str:
-    text = cast("dict[str, Any]", value).get("content") if isinstance(value, dict) else value
+    text = value.get("content") if isinstance(value, dict) else value
     return text if isinstance(text, str) else ""

@@ -4,7 +4,7 @@
 |-----------------------|-------------------------------------------------------------------------------------|
 | POST /models/pull     | `{"model": "llama-3.2-1b"}`; a line about the progress each second, and a last one: |
 |                       | `{"complete": true}` or `{"error": {…}}`. Disconnecting cancels it.                 |
-|                       | With `"background": true` it goes on alone, and the response is its first line.     |
+|                       | With `"background": true` it runs detached, and the response is its first line.     |
 |                       | With `"spread": true` each node of the mesh gets only the layers that it would run. |
 | POST /models/fetch    | `{"model": "owner/name"}`; like a pull, but only from other nodes and programs. The |
 |                       | lines have `done_bytes` and `total_bytes`. A new request resumes an interrupted one. |

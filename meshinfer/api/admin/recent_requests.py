@@ -30,7 +30,7 @@ class RequestProgress:
     state: Literal["running", "complete", "failed", "cancelled"] = "running"
     error_code: str = ""
     phase: str = "planning"
-    """As in `wire.requests.Waiting`, or `answering`."""
+    """As in `wire.requests.Waiting`, or `answering` once tokens arrive."""
     phase_done: float = 0.0
     """Completed fraction of the phase."""
     prompt_tokens: int = 0

@@ -13,7 +13,7 @@ from meshinfer.serving.instances import Instance
 IDLE_SECONDS = 10.0
 """How long to wait for the end of running responses. Nodes report their number of sessions up to 4 s late, so a model that has
 just finished a request looks busy for that long."""
-_LOOK_SECONDS = 0.25
+_POLL_SECONDS = 0.25
 
 
 async def unload_idle(backend: Backend, model_id: ModelId) -> None:
@@ -28,7 +28,7 @@ async def unload_idle(backend: Backend, model_id: ModelId) -> None:
         return max((report.sessions for report in reports if report), default=0)
 
     with trio.move_on_after(IDLE_SECONDS):
-        await wait_until(lambda: not sessions(), _LOOK_SECONDS)
+        await wait_until(lambda: not sessions(), _POLL_SECONDS)
     if running := sessions():
         raise Refused(
             f"{model_id} is serving {running} request{'s' * (running > 1)}",

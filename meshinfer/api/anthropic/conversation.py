@@ -162,7 +162,7 @@ def _changes_tools(block: Block) -> bool:
     return block.get("type") in ("tool_addition", "tool_removal")
 
 
-# --- thoughts that the client does not want to see ------------------------------------------------
+# --- omitted reasoning ------------------------------------------------------------------------------
 
 
 def signature_with(thoughts: str) -> str:

@@ -39,7 +39,7 @@ class MessagesDialect(Dialect):
         """Number of closed blocks, which is also the index of the open one."""
         self._calls = 0
         self._hidden = ""
-        """Reasoning of the open block, if they go into its signature."""
+        """Reasoning of the open block, if it goes into its signature."""
         self._ended: Ended | None = None
 
     # --- streamed -------------------------------------------------------------------------------

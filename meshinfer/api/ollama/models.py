@@ -16,7 +16,6 @@ from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_names import mesh_name
-from meshinfer.api.models import CARD_SECONDS as CARD_SECONDS  # noqa: PLC0414 - a public name of this module
 from meshinfer.api.models import facts_in_time
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
@@ -39,7 +38,7 @@ VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients reject servers with a lower one than they know; VS Code wants 0.6.4."""
 
 _FOREVER_SECONDS = 100 * 365 * 86400
-"""Models stay loaded until somebody unloads them."""
+"""For `expires_at`, which does not show `keep_alive`."""
 _MAX_BODY_BYTES = 1024 * 1024
 
 

@@ -11,7 +11,7 @@ import re
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 from pydantic_core import from_json
@@ -103,7 +103,7 @@ class OllamaBody(Tolerant):
     format: Any = None
     """`json` or a schema."""
     think: Any = None
-    """Whether the model reasons before it answers, or how much."""
+    """Whether the model reasons before it responds, or how much."""
     keep_alive: Any = None
     """Seconds, or a duration as in Go, such as `1h30m`. Negative: always."""
     logprobs: bool = False
@@ -272,7 +272,7 @@ def _reasoning(think: Any) -> dict[str, Any]:
 
 def _answer_format(given: Any) -> AnswerFormat | None:
     if isinstance(given, dict):
-        return AnswerFormat("json_schema", to_json(cast("dict[str, Any]", given)).decode())
+        return AnswerFormat("json_schema", to_json(given).decode())
     if given == "json":
         return AnswerFormat("json_object")
     if given:
@@ -302,7 +302,7 @@ def _call_for_template(call: _ToolCall) -> Mapping[str, Any]:
 def _parse_message(index: int, message: Any) -> _Message:
     if not isinstance(message, Mapping):
         raise BadParameter(f"messages.{index}", f"'messages.{index}' is {shown(message)}", expected="an object")
-    fields = without_nulls(cast("Mapping[str, Any]", message))
+    fields = without_nulls(message)
     _refuse_images(fields.get("images"), f"messages.{index}.images")
     return validated(_Message, fields, f"messages.{index}")
 
@@ -320,7 +320,7 @@ def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, An
     beside = {name: given.pop(name) for name in list(given) if is_sampling_option(name) or name in _OTHER_OPTIONS}
     refuse_misspelt(given, model.model_fields)
     if isinstance(options := given.get("options", {}), Mapping):
-        named = beside | without_nulls(cast("Mapping[str, Any]", options))
+        named = beside | without_nulls(options)
         for name in _LIMIT_NAMES:
             if name in named:
                 named.setdefault("num_predict", named.pop(name))

@@ -59,7 +59,7 @@ from meshinfer.api.validation import validated
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.interface import TextSide
 
-# OpenAI allows 128 tools.
+# In one message.
 MAX_TOOL_CALLS = 1024
 
 # Set by the renderer itself.

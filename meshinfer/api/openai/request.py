@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -32,7 +32,6 @@ from meshinfer.api.sampling_options import (
     supported_sampling,
     with_sampling,
 )
-from meshinfer.api.sampling_options import MAX_BIASES as MAX_BIASES  # noqa: PLC0414 - a public name of this module
 from meshinfer.api.sse import to_json
 from meshinfer.api.validation import what_is
 
@@ -169,9 +168,7 @@ class GuidedFields(Strict):
         found = {name: form for name, form in given.items() if form is not None}
         if len(found) > 1:
             one, other, *_ = found
-            raise BadParameter(
-                other, f"'{other}' cannot be combined with '{one}'", expected="one format for the answer"
-            )
+            raise BadParameter(other, f"'{other}' cannot be combined with '{one}'", expected="one output format")
         return next(iter(found.values()), None)
 
 
@@ -254,13 +251,12 @@ def answer_format_of(given: Mapping[str, Any] | None, param: str) -> AnswerForma
     if kind not in ("json_object", "json_schema"):
         where = f"{param}.type"
         raise BadParameter(where, what_is(where, kind), expected="'text', 'json_object' or 'json_schema'")
-    inner = given.get("json_schema")
-    is_nested = isinstance(inner, dict)
-    schema = cast("dict[str, Any]", inner).get("schema") if is_nested else given.get("schema")
+    is_nested = isinstance(given.get("json_schema"), dict)
+    fields = given["json_schema"] if is_nested else given
+    schema = fields.get("schema")
     if schema is None and kind == "json_object":
         return AnswerFormat("json_object")
     if not isinstance(schema, dict):
         where = f"{param}.json_schema.schema" if is_nested or param == "response_format" else f"{param}.schema"
         raise BadParameter(where, what_is(where, schema), expected="a JSON schema")
-    is_strict = cast("dict[str, Any]", inner if is_nested else given).get("strict") is True
-    return AnswerFormat("json_schema", to_json(cast("dict[str, Any]", schema)).decode(), is_strict=is_strict)
+    return AnswerFormat("json_schema", to_json(schema).decode(), is_strict=fields.get("strict") is True)

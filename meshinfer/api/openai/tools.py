@@ -1,13 +1,13 @@
 """The tools of a chat completion: parses `tools`, `tool_choice` and their legacy forms, and writes calls. Pure.
 
-`functions` and `function_call` are the legacy forms. Their answers have `message.function_call` instead of `tool_calls`.
+`functions` and `function_call` are the legacy forms. Responses to them have `message.function_call` instead of `tool_calls`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -101,7 +101,7 @@ def _parse_choice(given: Any, param: str) -> _Choice:
         return _Choice("required", only=name)
     limit = given.get("allowed_tools") if isinstance(given, dict) else None
     if isinstance(limit, dict) and isinstance(limit.get("tools"), list):
-        names = [_name_in(tool) for tool in cast("list[Any]", limit["tools"])]
+        names = [_name_in(tool) for tool in limit["tools"]]
         if None not in names:
             mode = "required" if limit.get("mode") == "required" else "auto"
             return _Choice(mode, allowed=tuple(name for name in names if name))
@@ -114,9 +114,8 @@ def _name_in(given: Any) -> str | None:
     """The name in {"type": "function", "function": {"name": …}} or {"name": …}."""
     if not isinstance(given, dict):
         return None
-    named = cast("dict[str, Any]", given)
-    inner = named.get("function", named)
-    name = cast("dict[str, Any]", inner).get("name") if isinstance(inner, dict) else None
+    inner = given.get("function", given)
+    name = inner.get("name") if isinstance(inner, dict) else None
     return name if isinstance(name, str) and name else None
 
 
@@ -138,8 +137,8 @@ def call_json(call: ToolCall, response_id: str, answer: int, number: int) -> dic
     Args:
         call: a complete call.
         response_id: the id of the response.
-        answer: index of the response in it.
-        number: index of the call in the response.
+        answer: index of the choice.
+        number: index of the call in the choice.
     """
     call_id = digest_hex(f"{response_id} {answer} {number}".encode(), length_bytes=12)
     return {"id": f"call_{call_id}", "type": "function", "function": function_json(call)}

@@ -6,7 +6,7 @@ Everything comes from what serves the requests:
 |--------------------------|-----------------------------------------------|
 | paths and methods        | the routes                                    |
 | summaries                | the first paragraphs of endpoints' docstrings |
-| bodies, queries, answers | the types in `endpoints.described`            |
+| bodies and queries       | the types in `@route` and `@described`        |
 | errors, sections         | `protocols.PROTOCOLS`                         |
 """
 
@@ -48,9 +48,9 @@ _RELEASED_PREFIXES = {
 _LIMITS = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 _PARAMETER = re.compile(r"{(\w+)(?::\w+)?}")
 
-_ABOUT = """Every node of a mesh serves this API, and answers for any model of the mesh.
+_ABOUT = """Every node of a mesh serves this API for every model of the mesh.
 
-In bodies, `null` means that a field is not given. Every GET route answers HEAD, too."""
+In bodies, `null` means that a field is not given. Every GET route supports HEAD, too."""
 
 _TAGS: Mapping[str, str] = {
     **{protocol.name: protocol.about for protocol in reversed(PROTOCOLS)},

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.encoding import without_lone_surrogates
@@ -200,7 +200,7 @@ def parse_schema(source: str) -> dict[str, Any]:
         return {}
     if not isinstance(schema, dict):
         raise BadInput(f"the JSON schema is {json.dumps(schema)[:100]}", expected="an object")
-    return cast("dict[str, Any]", schema)
+    return schema
 
 
 def closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -228,20 +228,19 @@ def _parts(schema: dict[str, Any]) -> Iterator[dict[str, Any]]:
         part = left.pop()
         if not isinstance(part, dict):
             continue
-        part = cast("dict[str, Any]", part)
         yield part
         for keyword in _BY_NAME:
             if isinstance(named := part.get(keyword), dict):
-                left += cast("dict[str, Any]", named).values()
+                left += named.values()
         left += [part.get(keyword) for keyword in _SINGLE]
         for keyword in _LISTS:
             if isinstance(listed := part.get(keyword), list):
-                left += cast("list[Any]", listed)
+                left += listed
 
 
 def _combines(part: Mapping[str, Any]) -> bool:
     """Whether an object has to match several schemas."""
     combining = [keyword for keyword in _COMBINING if keyword in part]
     all_of = part.get("allOf")
-    several = isinstance(all_of, list) and len(cast("list[Any]", all_of)) > 1
+    several = isinstance(all_of, list) and len(all_of) > 1
     return several or len(combining) > 1 or (bool(combining) and "properties" in part)

@@ -244,7 +244,7 @@ _FORMATS: Mapping[str, CallFormat] = {
 
 
 def format_for(parser: str, template: str) -> CallFormat | None:
-    """The format that mlx-lm's `parser` reads, in the format that the chat template `template` uses.
+    """The format that mlx-lm's `parser` reads, in the variant that the chat template `template` uses.
 
     None for a parser that this version of meshinfer does not know.
     """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any, cast
+from typing import Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.grammar.compiler import Lark, closed, grammar_of, json_value
@@ -53,7 +53,7 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
 
 def _parameters(function: Mapping[str, Any]) -> Mapping[str, Any]:
     given = function.get("parameters")
-    schema = {**_ANY_OBJECT, **cast("dict[str, Any]", given)} if isinstance(given, dict) else _ANY_OBJECT
+    schema = {**_ANY_OBJECT, **given} if isinstance(given, dict) else _ANY_OBJECT
     try:
         grammar_of("json_schema", json.dumps(schema))
     except BadInput:
@@ -76,9 +76,9 @@ def _one_by_one(rule: str, schema: Mapping[str, Any], form: ParameterForm, lark:
             *_value(f"{rule}_value", {}, form, lark),
         ]
     listed = schema.get("required")
-    required = cast("list[Any]", listed) if isinstance(listed, list) else []
+    required = listed if isinstance(listed, list) else []
     definitions = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
-    entries = list(cast("dict[str, Any]", properties).items())
+    entries = list(properties.items())
     rules = [f"{rule}: {rule}_0"]
     for index, (key, described) in enumerate(entries):
         own = f"{rule}_{index}"
@@ -102,13 +102,13 @@ def _value(
     after = lark.literal(form.after_value)
     as_json = f"{json_value({**(definitions or {}), **schema})} {after}"
     kinds = schema.get("type", () if schema else ("string", *_OTHER_TYPES))
-    kinds = {kinds} if isinstance(kinds, str) else set(cast("Iterable[Any]", kinds))
+    kinds = {kinds} if isinstance(kinds, str) else set(kinds)
     if form.quote is None or "string" not in kinds:
         return [f"{rule}: {as_json}"]
     quote = lark.literal(form.quote)
     options = schema.get("enum")
-    if isinstance(options, list) and all(isinstance(option, str) for option in cast("list[Any]", options)):
-        texts = " | ".join(map(lark.literal, cast("list[str]", options)))
+    if isinstance(options, list) and all(isinstance(option, str) for option in options):
+        texts = " | ".join(map(lark.literal, options))
         return [f"{rule}: {quote} ({texts}) {quote} {after}"]
     others = [kind for kind in _OTHER_TYPES if kind in kinds]
     # Without quotes, any value looks like a text.

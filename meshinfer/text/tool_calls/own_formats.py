@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, CallFormat, ParameterForm, json_list
 
@@ -101,7 +101,7 @@ def _json_objects(text: str, _: Any) -> list[Any]:
             position += 1
             continue
         value, position = decoder.raw_decode(text, position)
-        found += cast("list[Any]", value) if isinstance(value, list) else [value]
+        found += value if isinstance(value, list) else [value]
     return [_named(entry) for entry in found]
 
 
@@ -109,14 +109,13 @@ def _named(entry: Any) -> Any:
     """{"name": …, "arguments": …} from one of its variants."""
     if not isinstance(entry, dict):
         raise TypeError("a call is an object")
-    given = cast("dict[str, Any]", entry)
-    if "tool_name" in given:
-        return {"name": given["tool_name"], "arguments": given.get("parameters")}
-    if "name" not in given and len(given) == 1:
-        ((name, arguments),) = given.items()
+    if "tool_name" in entry:
+        return {"name": entry["tool_name"], "arguments": entry.get("parameters")}
+    if "name" not in entry and len(entry) == 1:
+        ((name, arguments),) = entry.items()
         if isinstance(arguments, dict):
             return {"name": name, "arguments": arguments}
-    return given
+    return entry
 
 
 def _bare_json(text: str, tools: Any) -> list[Any]:

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.mlx_lm_files import call_parser
@@ -44,7 +44,7 @@ def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCa
         parsed = parse(text, list(tools))
     except Exception:  # noqa: BLE001 - the parsers raise any kind of error for text that is no call
         return ()
-    entries = cast("list[Any]", parsed) if isinstance(parsed, list) else [parsed]
+    entries = parsed if isinstance(parsed, list) else [parsed]
     calls = [_call(entry, tools, has_types=form.parameters is None) for entry in entries]
     return tuple(call for call in calls if call) if all(calls) else ()
 
@@ -95,33 +95,31 @@ def arguments_text(arguments: Any) -> str | None:
 def _call(entry: Any, tools: Definitions, *, has_types: bool) -> ToolCall | None:
     if not isinstance(entry, dict):
         return None
-    found = cast("dict[str, Any]", entry)
-    name = found.get("name")
+    name = entry.get("name")
     if not isinstance(name, str) or not name.strip():
         return None
-    given = next((found[key] for key in ("arguments", "parameters") if key in found), None)
+    given = next((entry[key] for key in ("arguments", "parameters") if key in entry), None)
     known = {tool["function"]["name"]: tool["function"] for tool in tools}
     name = name.strip()
     if name not in known and name.removeprefix("functions.") in known:
         name = name.removeprefix("functions.")
     properties = _properties(known.get(name, {}))
     if isinstance(given, dict):
-        arguments = cast("dict[str, Any]", given)
-        if set(arguments) == {"raw"} and "raw" not in properties:  # GLM's parser did not understand the text
+        if set(given) == {"raw"} and "raw" not in properties:  # GLM's parser did not understand the text
             return None
         if not has_types:
-            given = {key: _typed(value, properties.get(key)) for key, value in arguments.items()}
+            given = {key: _typed(value, properties.get(key)) for key, value in given.items()}
     text = arguments_text(given)
     return ToolCall(name, text) if text is not None else None
 
 
 def _properties(function: Mapping[str, Any]) -> Mapping[str, Any]:
     parameters = function.get("parameters")
-    properties = cast("dict[str, Any]", parameters).get("properties") if isinstance(parameters, dict) else None
-    return cast("dict[str, Any]", properties) if isinstance(properties, dict) else {}
+    properties = parameters.get("properties") if isinstance(parameters, dict) else None
+    return properties if isinstance(properties, dict) else {}
 
 
 def _typed(value: Any, schema: Any) -> Any:
     """`value`, as text if the function declares it so: forms without types leave open whether 5 is a number."""
-    is_text = isinstance(schema, dict) and cast("dict[str, Any]", schema).get("type") == "string"
+    is_text = isinstance(schema, dict) and schema.get("type") == "string"
     return json.dumps(value) if is_text and isinstance(value, (int, float)) else value

@@ -7,7 +7,7 @@ Templates differ in what they support. A probe conversation determines that once
 | does not show functions     | a system message that describes them, and how to call them            |
 | takes one call per message  | a message for each call, followed by its result (Llama)               |
 | wants arguments as text     | JSON text, and null for an empty content (DeepSeek)                   |
-| leaves out calls            | answers that have the calls in their text, as the model writes them   |
+| leaves out calls            | assistant messages with the calls as text, as the model writes them   |
 | leaves out results          | results as messages of the user, too                                  |
 
 `link_calls` first pairs calls with their results. Clients use ids in any format, and send the results of parallel calls
@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import count, takewhile
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.chat_template import Template
@@ -213,7 +213,7 @@ def _with_text_arguments(messages: list[Message]) -> list[Message]:
 def _object(arguments: Any) -> Mapping[str, Any]:
     """Arguments that the model wrote in no valid form are kept as the value of `raw`."""
     if isinstance(arguments, Mapping):
-        return cast("Mapping[str, Any]", arguments)
+        return arguments
     return {"raw": arguments} if arguments else {}
 
 
