@@ -8,7 +8,7 @@ The names in `__all__` are the supported Python API (docs/python-api.md). They a
 
 from importlib import import_module
 
-from meshinfer.renamed import install
+from meshinfer.renamed_imports import install
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 __version__ = "0.2.0"

@@ -15,7 +15,7 @@ import pytest
 import trio.testing
 
 from meshinfer.base.errors import NoRoom, ProtocolError
-from meshinfer.renamed import resolve
+from meshinfer.renamed_imports import resolve
 from meshinfer.system import async_processes
 from meshinfer.system.processes import (
     PIPE,
