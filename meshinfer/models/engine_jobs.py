@@ -19,7 +19,7 @@ from meshinfer.models.formats.gguf import gguf_parts
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.async_processes import run_job
-from meshinfer.system.processes import Finished, last_line, module_command, reported_error, run_watched
+from meshinfer.system.processes import ChildOutput, last_line, module_command, reported_error, run_watched
 
 Describe = Callable[[Path, ModelId, ProgressObserver], ModelCard]
 
@@ -34,7 +34,7 @@ def engine_command(*arguments: str) -> list[str]:
     return module_command("meshinfer.runner", *arguments)
 
 
-async def run_engine(arguments: Sequence[str], seconds: float) -> Finished[bytes] | None:
+async def run_engine(arguments: Sequence[str], seconds: float) -> ChildOutput[bytes] | None:
     """Run a job of the engine, as `async_processes.run_job`."""
     return await run_job(engine_command(*arguments), seconds)
 

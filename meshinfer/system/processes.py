@@ -36,7 +36,7 @@ from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferErr
 from meshinfer.system.sockets import READABLE, Poller
 
 Child = subprocess.Popen
-Finished = subprocess.CompletedProcess
+ChildOutput = subprocess.CompletedProcess
 PIPE, DEVNULL = subprocess.PIPE, subprocess.DEVNULL
 
 HUB_TOKEN_VARIABLES = frozenset({"HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"})
@@ -145,12 +145,12 @@ def wait_watched(process: Child[Any], seconds: float, what: str, look: Callable[
 
 def run_watched(
     command: Sequence[str], seconds: float, what: str, on_poll: Callable[[], None], *, do: str, **options: Any
-) -> Finished[bytes]:
+) -> ChildOutput[bytes]:
     """Start a child, wait for it as `wait_watched` does, and return the end of its output."""
     # Files instead of pipes, because nobody reads the output while the process runs and a full pipe would block it.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process, _ = start_child(command, stdout=output, stderr=errors, **options)
-        return Finished(command, wait_watched(process, seconds, what, on_poll, do=do), _tail(output), _tail(errors))
+        return ChildOutput(command, wait_watched(process, seconds, what, on_poll, do=do), _tail(output), _tail(errors))
 
 
 def _tail(file: IO[bytes]) -> bytes:
@@ -166,7 +166,7 @@ def replace_process(command: Sequence[str], environment: Mapping[str, str]) -> N
 # --- tools ----------------------------------------------------------------------------------------
 
 
-def run_tool(command: Sequence[str], seconds: float | None = None, **options: Any) -> Finished[str]:
+def run_tool(command: Sequence[str], seconds: float | None = None, **options: Any) -> ChildOutput[str]:
     """Run a tool and return its output, whatever its exit code. `options` are those of `subprocess.Popen`.
 
     Raises:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.system.host import is_macos, user_id
-from meshinfer.system.processes import Finished, run_tool, tool_output
+from meshinfer.system.processes import ChildOutput, run_tool, tool_output
 
 _POLL_SECONDS = 0.5
 _NO_SYSTEMD = "start `meshinfer up` with your session's own means, or in a terminal multiplexer such as tmux"
@@ -96,7 +96,7 @@ class _Systemd(ServiceManager):
         return self._ask("is-active", LABEL).stdout.strip() == "active"
 
     @staticmethod
-    def _ask(*arguments: str) -> Finished[str]:
+    def _ask(*arguments: str) -> ChildOutput[str]:
         return run_tool(["systemctl", "--user", *arguments])
 
 

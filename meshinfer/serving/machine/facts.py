@@ -33,7 +33,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.system.host import has_unified_memory
 from meshinfer.system.memory import available_bytes, total_bytes, wired_limit_bytes
 from meshinfer.system.nvidia import mlx_library, own_gpu
-from meshinfer.system.processes import Finished, last_line
+from meshinfer.system.processes import ChildOutput, last_line
 from meshinfer.system.rdma import has_rdma
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
@@ -198,7 +198,7 @@ async def _ask_engine() -> EngineFacts:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_log_why_it_takes_long)
         try:
-            done: Finished[bytes] | OSError | None = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
+            done: ChildOutput[bytes] | OSError | None = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
         except OSError as error:
             done = error
         nursery.cancel_scope.cancel()

@@ -18,7 +18,7 @@ from meshinfer.models.engine_jobs import run_engine
 from meshinfer.system.cpu import cpu_info, usable_cores
 from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
-from meshinfer.system.processes import Finished, last_line, reported_error
+from meshinfer.system.processes import ChildOutput, last_line, reported_error
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -99,7 +99,7 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     return _report(done)
 
 
-def _report(done: Finished[bytes]) -> SpeedReport:
+def _report(done: ChildOutput[bytes]) -> SpeedReport:
     line = last_line(done.stdout)
     if done.returncode == 0:
         with suppress(ValueError, msgspec.DecodeError):
