@@ -11,7 +11,7 @@ every pool. So the time for a plan hardly grows with the mesh.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -64,15 +64,9 @@ def quickest(problem: Problem) -> list[Pipeline]:
     """Pipelines, best first, with the best order of each set of nodes."""
     best: dict[int, Pipeline] = {}
     for pool in pools(problem):
-        hosts = [problem.host(index) for index in pool]
-        exact = len(pool) <= EXACT_NODES
-        found: dict[int, Pipeline] = {}
-        _search(problem, hosts, found, is_exact=exact)
-        for members, pipeline in found.items():
-            rival = best.get(members)
-            if rival is None or pipeline.key < rival.key:
-                best[members] = pipeline
-    return sorted(best.values(), key=lambda pipeline: pipeline.key)
+        for pipeline in _search(problem, [problem.host(index) for index in pool], is_exact=len(pool) <= EXACT_NODES):
+            _keep(best, pipeline)
+    return _best_first(best.values())
 
 
 def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]], *, may_be_exact: bool = True) -> list[Pipeline]:
@@ -84,53 +78,54 @@ def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]], *, may_be
     if len(indices) > POOL:
         indices = sorted({index for order in orders for index in order})
     start = tuple(map(indices.index, orders[0]))
-    best: dict[int, Pipeline] = {}
     is_exact = may_be_exact and len(indices) <= EXACT_NODES
-    _search(problem, [problem.host(index) for index in indices], best, is_exact=is_exact, near=start)
-    return sorted(best.values(), key=lambda pipeline: pipeline.key)
+    return _best_first(_search(problem, [problem.host(index) for index in indices], is_exact=is_exact, near=start))
 
 
 def quickest_with_groups(
     problem: Problem, groups: Sequence[StageHost], singles: Sequence[StageHost], least_stages: int
 ) -> list[Pipeline]:
     """Like `quickest`, for placements in which at least one stage is one of `groups`."""
-    best: dict[int, Pipeline] = {}
-    if least_stages == 1:
-        for group in groups:
-            cuts = quickest_cuts([group], 0, 0, problem.terms.bottleneck_weight)
-            if cuts is not None and not problem.required & ~group.members:
-                best[group.members] = Pipeline((group,), cuts)
-    else:
-        hosts = [*groups, *singles]
-        exact = len(problem.nodes) <= EXACT_GROUP_NODES
-        _search(problem, hosts, best, is_exact=exact, least_stages=least_stages, groups=len(groups))
-    return sorted(best.values(), key=lambda pipeline: pipeline.key)
+    if least_stages > 1:
+        hosts, exact = [*groups, *singles], len(problem.nodes) <= EXACT_GROUP_NODES
+        return _best_first(_search(problem, hosts, is_exact=exact, least_stages=least_stages, groups=len(groups)))
+    allowed = (group for group in groups if not problem.required & ~group.members)
+    k = problem.terms.bottleneck_weight
+    return _best_first(Pipeline((group,), cuts) for group in allowed if (cuts := quickest_cuts([group], 0, 0, k)))
+
+
+def _best_first(pipelines: Iterable[Pipeline]) -> list[Pipeline]:
+    return sorted(pipelines, key=lambda pipeline: pipeline.key)
+
+
+def _keep(best: dict[int, Pipeline], pipeline: Pipeline) -> None:
+    """Add `pipeline` to `best`, unless that has a better one on the same nodes."""
+    rival = best.get(pipeline.members)
+    if rival is None or pipeline.key < rival.key:
+        best[pipeline.members] = pipeline
 
 
 def _search(
     problem: Problem,
     hosts: Sequence[StageHost],
-    best: dict[int, Pipeline],
     *,
     is_exact: bool,
     least_stages: int = 1,
     groups: int = 0,
     near: tuple[int, ...] = (),
-) -> None:
-    """Search `hosts` and add the results to `best`. The first `groups` hosts are tensor groups: one is required.
+) -> Iterable[Pipeline]:
+    """The best pipeline of each set of nodes that the search has cut. The first `groups` hosts are tensor groups: one is required.
 
     If an order `near` the best one is known, the local search starts only from that.
     """
     if sum(host.most_blocks for host in hosts) < len(problem.bounds) - 1:
-        return  # They cannot hold the model together.
+        return ()  # They cannot hold the model together.
+    best: dict[int, Pipeline] = {}
     k = problem.terms.bottleneck_weight
     hop, transfer, back = (_prices(hosts, each) for each in (problem.hop, problem.transfer, problem.back))
 
     def offer(order: tuple[int, ...], cuts: Cuts) -> None:
-        pipeline = Pipeline(tuple(hosts[index] for index in order), cuts)
-        rival = best.get(pipeline.members)
-        if rival is None or pipeline.key < rival.key:
-            best[pipeline.members] = pipeline
+        _keep(best, Pipeline(tuple(hosts[index] for index in order), cuts))
 
     def cut(order: tuple[int, ...]) -> None:
         """Offer `order` with its best cuts."""
@@ -152,16 +147,16 @@ def _search(
         if k and place < FINELY_CUT:
             cut(order.hosts)
     if not is_exact:
-        return
+        return best.values()
     if k and len(hosts) * len(problem.bounds) > EXACT_CHUNKED_WORK:
         if len(hosts) <= EVERY_ORDER_HOSTS:
             for order in orders.all_worth_it():
                 cut(order)
-        return
+        return best.values()
 
     if not k:
         search(hosts, hop, back, to_beat=least, on_better=cut).exactly()
-        return
+        return best.values()
 
     def exactly(cap: int, least_bottleneck: int) -> None:
         def allowed_hop(one: int, other: int) -> int:
@@ -178,6 +173,7 @@ def _search(
         if least() > k * following:
             exactly(cap, following)
         cap = following
+    return best.values()
 
 
 def _prices(hosts: Sequence[StageHost], price: Callable[[StageHost, StageHost], int]) -> PairPrices:
