@@ -25,8 +25,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import accumulate, pairwise, permutations
-from operator import lt
+from operator import lt, sub
 
 from meshinfer.planning.cost_estimate import CostEstimator
 from meshinfer.planning.fastest_cuts import Cuts, cuts_near
@@ -377,6 +378,11 @@ class OrderSearch:
         best = self._to_beat()
         return best - best // WORTH_IT
 
+    @cached_property
+    def _cheapest_blocks(self) -> list[int]:
+        """For each host, J of its cheapest block other than the last."""
+        return [min(map(sub, host.run[1:-1], host.run), default=_last_block(host)) for host in self._hosts]
+
     def _least_rest(self, members: int, least_once: int, least_back: int) -> Row:
         """For each position, a lower bound on J of the blocks from there on without `members`; IMPOSSIBLE if none
         fit.
@@ -387,14 +393,9 @@ class OrderSearch:
         blocks[0] = 0
         filled = total = 0
         # The last block may be cheaper than all others, but there is only one.
-        ends = [self._hosts[index].run[-1] - self._hosts[index].run[-2] for index in free]
-        cheapest = [
-            min((b - a for a, b in pairwise(self._hosts[index].run[:-1])), default=end)
-            for index, end in zip(free, ends, strict=True)
-        ]
-        saved = max((usual - end for usual, end in zip(cheapest, ends, strict=True)), default=0)
-        least_back -= max(0, saved)
-        for rate, index in sorted(zip(cheapest, free, strict=True)):
+        cheapest = self._cheapest_blocks
+        least_back -= max([0, *(cheapest[index] - _last_block(self._hosts[index]) for index in free)])
+        for rate, index in sorted((cheapest[index], index) for index in free):
             for _ in range(min(self._estimator.max_blocks[index], self._last - filled)):
                 filled, total = filled + 1, total + rate
                 blocks[filled] = total
@@ -408,6 +409,10 @@ class OrderSearch:
                 break
             row[self._last - count] = min(IMPOSSIBLE, blocks[count] + stages * least_once + least_back)
         return row
+
+
+def _last_block(host: StageHost) -> int:
+    return host.run[-1] - host.run[-2]
 
 
 def _mask(order: Sequence[int]) -> int:

@@ -14,7 +14,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, permutations
 
 from meshinfer.planning.fastest_cuts import Cuts, quickest_cuts
 from meshinfer.planning.orders import STARTS, OrderSearch, PairPrices
@@ -166,6 +166,11 @@ def _search(
         search(capped, allowed_hop, back, to_beat=lambda: least() - k * least_bottleneck, on_better=cut).exactly()
 
     cap = max(host.chunk_cost(0, len(host.run) - 1) for host in hosts)
+    # On slow links the bottleneck is a transfer, which may take longer than any stage.
+    transfers = {transfer(*pair) for pair in permutations(range(len(hosts)), 2)}
+    for slowest in sorted(each for each in transfers if cap < each < IMPOSSIBLE):
+        if least() > k * slowest:
+            exactly(slowest, slowest)
     smallest = min(host.chunk_once for host in hosts) + 1
     while cap > smallest:
         # The next cap finds the orders whose bottleneck is below it. The bottleneck of all others is at least that.

@@ -3,6 +3,7 @@
 import random
 import re
 from dataclasses import replace
+from itertools import permutations
 
 import pytest
 from hypothesis import event, given, settings
@@ -184,6 +185,35 @@ def test_nodes_with_the_fastest_link_are_chosen():
     others = [each for each in preview.plans if set(each.placement.node_ids) != {"ada", "cam"}]
     assert others[0].predicted_hop_seconds == pytest.approx(0.02, rel=1e-3)
     assert "20.0 ms of links per token" in others[0].reason
+
+
+@pytest.mark.parametrize("seed", [2, 80])
+def test_the_best_order_is_found_if_a_transfer_takes_longer_than_any_stage(seed):
+    """Local search alone finds plans that take twice as long."""
+    rng = random.Random(seed)
+    nodes = [
+        node_card(
+            name,
+            rng.randint(8, 30) * MIB,
+            speeds=(KindSpeed("q4g64", NodeSpeed(rng.choice([1e10, 3e10]), 5e12, 1e-4)),),
+        )
+        for name in ("ada", "bea", "cam", "dot", "eve")
+    ]
+    links = [
+        Link(
+            a.node_id,
+            b.node_id,
+            rng.choice([0.001, 0.004, 0.02]),
+            bandwidth_bytes_per_second=rng.choice([1e5, 3e5, 1e6, 3e6]),
+        )
+        for a, b in permutations(nodes, 2)
+    ]
+    card = model_card(
+        [rng.randint(1, 14) * MIB for _ in range(5)], head_bytes=rng.randint(0, 6) * MIB, weight_kind="q4g64"
+    )
+    topology, workload = Topology.of(nodes, links), Workload(4096, 1, 2000, rng.choice([1, 16]))
+    chosen = plan(topology, card, workload, ANYTHING).plans[0]
+    assert chosen.objective_seconds <= 1.002 * by_brute_force(topology, card, workload)
 
 
 def test_one_micro_batch_per_session_is_considered_on_a_slow_link():
