@@ -174,7 +174,7 @@ RENAMED = {
     "engine.loader": "engine.mlx.loader",
     "engine.memory": "engine.mlx.memory",
     "engine.memory_trial": "engine.mlx.memory_trial",
-    "engine.mlx_groups": "engine.mlx.groups",
+    "engine.mlx_groups": "engine.mlx.all_reduce",
     "engine.next_step": "engine.mlx.next_step",
     "engine.platform": "engine.mlx.platform",
     "engine.repeat": "engine.mlx.repeat",

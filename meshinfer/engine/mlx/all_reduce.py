@@ -18,6 +18,7 @@ import logging
 import os
 import socket
 import struct
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -26,7 +27,6 @@ import mlx.core as mx
 import psutil
 
 from meshinfer.base.threads import pause
-from meshinfer.engine.mlx.groups import open_jaccl, open_ring, was_in_group
 from meshinfer.engine.mlx.ring_hop import RingHop
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
@@ -235,3 +235,59 @@ def _open_jaccl(rank: int, exchange: RankExchange) -> mx.distributed.Group:
     rows = gather(json.dumps(rdma_ports()[:_MOST_PORTS]).encode().ljust(_DEVICES_BYTES))
     ports = [json.loads(rows[start : start + _DEVICES_BYTES]) for start in range(0, len(rows), _DEVICES_BYTES)]
     return open_jaccl(rank, rdma_devices(ports), gather)
+
+
+# --- mx.distributed -------------------------------------------------------------------------------
+
+_opened: list[str] = []
+"""A process can be in only one of MLX's groups, for the rest of its life."""
+
+
+def was_in_group() -> bool:
+    """Whether this process was in a group already: then it cannot be in another."""
+    return bool(_opened)
+
+
+def open_ring(rank: int, addresses: Sequence[str]) -> mx.distributed.Group:
+    """Connect this process with its neighbours in the ring. Waits for both, without a deadline, and blocks all of Python.
+
+    Args:
+        rank: of this process.
+        addresses: `host:port` of each rank; this one will listen there.
+
+    Raises:
+        RuntimeError: MLX cannot reach the next rank.
+    """
+    return _open("ring", rank, "MLX_HOSTFILE", [[address] for address in addresses])
+
+
+def open_jaccl(
+    rank: int, devices: Sequence[Sequence[str | None]], gather: Callable[[bytes], bytes]
+) -> mx.distributed.Group:
+    """Connect this process with all others over RDMA.
+
+    Args:
+        rank: of this process.
+        devices: for each rank, its RDMA device that is connected with each other rank, and None for itself.
+        gather: exchanges equally long data between all ranks, and returns theirs in the order of the ranks.
+
+    Raises:
+        RuntimeError, ValueError: the devices cannot be connected.
+    """
+    return _open("jaccl", rank, "MLX_IBV_DEVICES", devices, lambda _rank, _size: lambda data, _count: gather(data))
+
+
+def _open(
+    backend: str,
+    rank: int,
+    variable: str,
+    ranks: Sequence[Sequence[str | None]],
+    factory: Callable[[int, int], Callable[[bytes, int], bytes]] | None = None,
+) -> mx.distributed.Group:
+    """MLX reads the other ranks' addresses from a file, which environment variables name."""
+    _opened.append(backend)
+    with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
+        json.dump(ranks, file)
+        file.flush()
+        os.environ |= {variable: file.name, "MLX_RANK": str(rank)}
+        return mx.distributed.init(strict=True, backend=backend, all_gather_factory=factory)

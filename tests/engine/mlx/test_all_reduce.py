@@ -19,7 +19,7 @@ import sys, hashlib
 from meshinfer.engine.mlx.platform import prepare_process
 prepare_process()
 import mlx.core as mx
-from meshinfer.engine.mlx.groups import open_ring
+from meshinfer.engine.mlx.all_reduce import open_ring
 rank, *addresses = sys.argv[1:]
 group = open_ring(int(rank), addresses)
 mx.random.seed(int(rank))
