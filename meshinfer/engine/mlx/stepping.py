@@ -57,7 +57,6 @@ class Stepper(PipelineStage):
         self.stage = stage = seat.stage
         self.vocab_size = seat.vocab_size
         self.sampler = MlxSampler()
-        self.draft = None
         self.leads = seat.leads
         self.can_batch = stage.structure.batches
         self.can_speculate = all(type(cache) is KVCache for cache in stage.make_cache())
