@@ -15,10 +15,10 @@ from meshinfer.engine.mlx.cpu.library import thread_count
 from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, to_mlx
 from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLinear, convert_blocks, use_blocks
 from meshinfer.engine.mlx.platform import prepare_process
-from meshinfer.engine.mlx.tensor_group import TensorGroup, _take_over_sums
+from meshinfer.engine.mlx.tensor_group import TensorGroup, _patch_all_reduce
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
-_take_over_sums()
+_patch_all_reduce()
 LIBRARY = prepare_process().kernels.path
 needs_kernels = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)
 COLUMNS = 512
