@@ -34,9 +34,11 @@ from meshinfer.testing.clocks import (
 )
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
 from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, replays
 from meshinfer.topology.placement import DIRECT
+from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.messages import LEASE, Place
 from meshinfer.wire.requests import Finished, Generated, Waiting
 from meshinfer_testing.chaos import (
@@ -379,10 +381,10 @@ class _Run:
         if seconds <= FREED_SECONDS:
             return
         await trio.sleep(FREED_SECONDS)
+        origin = fingerprint(certificate_of(vanished.node_id))
         for runner in self.cluster.fabric.runners:
-            for channel, _ in runner.sessions.values():
-                if channel.origin == vanished.node_id != runner.node_id:
-                    self._orphaned.add(f"4: {runner.node_id} computes for {vanished.node_id}, which has vanished")
+            if origin in runner.sessions.values() and runner.node_id != vanished.node_id:
+                self._orphaned.add(f"4: {runner.node_id} computes for {vanished.node_id}, which has vanished")
 
     async def _leave(self, node: SimNode) -> None:
         """Let the node leave as the agent does, then end its process."""

@@ -192,7 +192,7 @@ def play(rate: float, tokens: int, seed: int, *, resume: bool) -> AnswerPace:
 
             def fail(step: Step) -> None:
                 nonlocal failures, steps, dies_at
-                steps += 1
+                steps += step.start + step.tokens >= len(PROMPT)  # not the prefill: an answer has a step per token
                 if steps >= dies_at:
                     failures += 1
                     dies_at = next(dying)

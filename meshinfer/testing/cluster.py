@@ -239,7 +239,7 @@ class Cluster:
         """A request for `tokens` tokens, by default of the cluster's `model`."""
         self._requests += 1
         return GenerateRequest(
-            session_id=SessionId(f"{self._requests:032x}"),
+            session_id=SessionId(f"c{self._requests:031x}"),  # first stages number their own sessions from 1 too
             model_id=model_id or self.model.model_id,
             prompt_ids=tuple(prompt),
             max_new_tokens=tokens,

@@ -91,7 +91,16 @@ WITH_MEMORY = (
     "two models with growing pools: kill first at prefill",
 )
 
-CHOSEN = [*one_of_each_kind(SCENARIOS), *(each for each in memory_scenarios() if each.name in WITH_MEMORY)]
+UNKNOWN = [
+    scenario
+    for scenario in SCENARIOS
+    if scenario.fresh or scenario.name.endswith("runner of replacement during the repair")
+]
+"""Stalls before the usual time of a step is known. They have a test of their own."""
+CHOSEN = [
+    *(each for each in one_of_each_kind(SCENARIOS) if each not in UNKNOWN),
+    *(each for each in memory_scenarios() if each.name in WITH_MEMORY),
+]
 
 
 @pytest.mark.parametrize("scenario", CHOSEN, ids=[scenario.name for scenario in CHOSEN])
@@ -129,17 +138,12 @@ def test_origin_asks_for_a_repair_when_its_view_shows_the_instance_as_broken() -
     assert play(scenario, 0).answers[0].pause_seconds <= REPAIR_SECONDS / 2
 
 
-UNKNOWN = [
-    scenario
-    for scenario in SCENARIOS
-    if scenario.fresh or scenario.name.endswith("runner of replacement during the repair")
-]
-
-
 @pytest.mark.parametrize("scenario", UNKNOWN, ids=[scenario.name for scenario in UNKNOWN])
 def test_stall_before_step_times_are_known_costs_seconds(scenario: Scenario) -> None:
     for seed in range(2):
-        assert play(scenario, seed).answers[0].pause_seconds < UNKNOWN_PAUSE_SECONDS
+        outcome = play(scenario, seed)
+        assert outcome.violations == (), outcome.replay
+        assert outcome.answers[0].pause_seconds < UNKNOWN_PAUSE_SECONDS
 
 
 @pytest.mark.parametrize("part", ["replacement", "bystander"])

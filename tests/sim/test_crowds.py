@@ -7,6 +7,7 @@ import trio
 
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import SessionId
+from meshinfer.pipeline import waiting_sessions
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.testing.cluster import Cluster
@@ -17,13 +18,12 @@ from meshinfer.wire.records import OpenSession, Sampling
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
-def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun() -> None:
+def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sixteen answers run at once. Their node is lost, and the new placement runs one session and queues four."""
 
     async def scenario(cluster: Cluster) -> None:
         first, _, origin = cluster.nodes
         await place(cluster, origin, first, Workload(256, 16))
-        cluster.fabric.max_waiting, cluster.fabric.max_returning = 1, 4
         one_place, killed_at, ended_at = Workload(256, 1), 0.0, 0.0
 
         async def ask(number: int) -> None:
@@ -34,6 +34,8 @@ def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun() -> No
                 if (number, index) == (0, 20):
                     killed_at = trio.current_time()
                     cluster.kill(first)
+                    monkeypatch.setattr(waiting_sessions, "MAX_WAITING", 1)
+                    monkeypatch.setattr(waiting_sessions, "MAX_WAITING_RESUMED", 4)
 
             request = cluster.request((number,), tokens=150, seed=number, workload=one_place, deadline_seconds=300)
             assert await cluster.ask(origin, request, on_token) == exact_answer((number,), number, 150)
@@ -74,7 +76,7 @@ def test_queue_prefers_begun_answers_then_reopened_sessions_then_new_ones() -> N
         arrivals = {"first": (0, False), "new": (0, False), "reopened": (0, True), "begun": (1, True)}
         for name, (emitted, resumed) in arrivals.items():
             record = OpenSession(
-                session_id=SessionId(name),
+                session_id=SessionId(name.encode().hex().zfill(32)),
                 instance_id=instance.instance_id,
                 epoch=instance.epoch,
                 token_ids=(1, 2),
@@ -86,6 +88,11 @@ def test_queue_prefers_begun_answers_then_reopened_sessions_then_new_ones() -> N
             )
             await channel.send(record)
         await cluster.until(lambda: len(computed) == len(arrivals))
-        assert computed == ["first", "begun", "reopened", "new"]
+        assert [bytes.fromhex(each).lstrip(b"\0").decode() for each in computed] == [
+            "first",
+            "begun",
+            "reopened",
+            "new",
+        ]
 
     simulate(cluster_of_small_model(), scenario, 2)

@@ -53,6 +53,7 @@ def test_people_are_told_of_models_and_nodes_only(caplog: pytest.LogCaptureFixtu
         await cluster.until(lambda: [instance.state for instance in origin.instances()] == ["ready"])
         await leaver.serving.leave("node left")
 
+    caplog.set_level(logging.ERROR, "meshinfer.pipeline")  # real runners have a log of their own
     caplog.set_level(logging.INFO, "meshinfer")
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 3)
     told = "\n".join(record.getMessage() for record in caplog.records if is_for_people(record))

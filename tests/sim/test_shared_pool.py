@@ -1,6 +1,10 @@
-"""The simulated engine shares its KV pool as real runners do."""
+"""Sessions share the KV pool of a runner."""
 
 from __future__ import annotations
+
+import logging
+
+import pytest
 
 from meshinfer.base.ids import SessionId
 from meshinfer.planning.workload import Workload
@@ -12,8 +16,10 @@ from meshinfer.wire.records import OpenSession, Prefilled, Sampling, Token
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
-def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded() -> None:
+def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded(caplog: pytest.LogCaptureFixture) -> None:
     """The sessions are opened directly, because an origin would let the pool grow."""
+
+    caplog.set_level(logging.INFO, "meshinfer.pipeline")
 
     async def scenario(cluster: Cluster) -> None:
         node, origin = cluster.nodes
@@ -25,7 +31,7 @@ def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded() -> None
 
         cluster.fabric.witness = witness
         channel = FakeChannel(runner, origin.node_id)
-        answers: dict[str, list[int]] = {str(number): [] for number in range(5)}
+        answers: dict[str, list[int]] = {f"{number:032}": [] for number in range(5)}
         for name in answers:
             terms = instance.instance_id, instance.epoch, (int(name),) * 10, 0, 150, (), Sampling(seed=7)
             await channel.send(OpenSession(SessionId(name), *terms))
@@ -36,9 +42,10 @@ def test_preempted_answers_are_complete_and_the_pool_is_never_exceeded() -> None
                 answers[record.session_id].append(record.token_id)
             else:
                 assert isinstance(record, Prefilled)
-                waited.add(record.session_id)
+                if record.waiting:
+                    waited.add(record.session_id)
         assert answers == {name: list(exact_answer((int(name),) * 10, 7, 150)) for name in answers}
-        assert runner.preemptions > 0
+        assert "is preempted" in caplog.text
         assert 0 < len(waited) < 5
 
     simulate(cluster_of_small_model(), scenario, 2)

@@ -1,0 +1,52 @@
+"""Parts of the simulator's substitute for the scheduler. Simulated runners have the real one now (`testing.engine`)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import trio
+
+
+class FakeAdmission:
+    """A limit for running sessions, and a queue. The limit is an argument, because it can change with the epoch."""
+
+    def __init__(self) -> None:
+        self.taken = 0
+        self._waiting: dict[object, int] = {}
+        """The rank of each waiting session, in the order of arrival."""
+        self._changed = trio.lowlevel.ParkingLot()
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiting)
+
+    @asynccontextmanager
+    async def one_of(self, places: int, rank: int) -> AsyncGenerator[None]:
+        """Wait until fewer than `places` sessions run, and no other one has a lower `rank` or came earlier with the same."""
+        ticket = object()
+        self._waiting[ticket] = rank
+        try:
+            while self.taken >= places or min(self._waiting, key=self._waiting.__getitem__) is not ticket:
+                await self._changed.park()
+        finally:
+            del self._waiting[ticket]
+            self._changed.unpark_all()
+        self.taken += 1
+        try:
+            yield
+        finally:
+            self.taken -= 1
+            self._changed.unpark_all()
+
+
+async def run_stage(self: Any, step: Any, seconds: float) -> bool:
+    """Let a `FakeRunner` take the time of a step, and report the step to the witness. Returns whether it can."""
+    fabric = self._fabric
+    await trio.sleep(seconds * fabric.slowdowns.get(self.node_id, 1.0))
+    await self.moves()
+    if self.dead or self.seat is None or self.seat.epoch != step.epoch:
+        return False
+    fabric.witness(step)
+    return True

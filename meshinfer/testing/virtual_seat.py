@@ -1,0 +1,201 @@
+"""What `pipeline.seat_loop.SeatLoop` needs to run in virtual time: mailbox, channels, all-reduce, and a stage that takes time.
+
+Frames pass between seats as objects, in order, each after the network's latency. A cut or a stopped node delays them, and the
+end of their channel too. Bandwidth and back-pressure are not modelled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Self, cast
+
+import trio
+
+from meshinfer.base.ids import NodeId
+from meshinfer.engine.interface import Array
+from meshinfer.pipeline.all_reduce import PATIENCE_SECONDS, WAIT_SECONDS
+from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.pipeline.mailbox import Mail, Mailbox
+from meshinfer.testing.clocks import shared_time, sleep_until_shared
+from meshinfer.testing.exact_engine import ExactStage
+from meshinfer.testing.network import SimNetwork
+from meshinfer.testing.virtual_thread import VirtualThread
+from meshinfer.topology.placement import ChannelKind
+from meshinfer.wire.frames import Frame, FrameKind
+from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.steps import StepControl
+
+
+class VirtualMailbox(Mailbox):
+    """The mailbox of a simulated engine thread."""
+
+    def __init__(self, thread: VirtualThread) -> None:
+        super().__init__(is_bounded=False)
+        self._thread = thread
+
+    def put(self, mail: Mail) -> None:
+        super().put(mail)
+        self._thread.wake()
+
+    def take(self, timeout_seconds: float, *, seats_only: bool = False) -> Mail | None:
+        mail = super().take(0, seats_only=seats_only)
+        if mail is None and timeout_seconds:
+            self._thread.wait(timeout_seconds)
+            return super().take(0, seats_only=seats_only)
+        return mail
+
+
+class VirtualChannel(Channel):
+    """A runner's end of a channel. `transmit` sends a frame to the other end, or None to close the channel."""
+
+    def __init__(
+        self, role: ChannelRole, seat: int, peer: str, transmit: Callable[[Frame | None], None], *, dialled: bool
+    ) -> None:
+        super().__init__(role, seat, peer, cast("Any", None), dialled=dialled)  # it has no socket
+        self.unread: deque[Frame | None] = deque()
+        """What has arrived before `start`. Channels for all-reduce are never started."""
+        self.on_unread: Callable[[], None] = lambda: None
+        self._transmit = transmit
+        self._deliver: Callable[[Frame], None] | None = None
+
+    def start(
+        self,
+        max_payload_bytes: int,
+        deliver: Callable[[Frame], None],
+        on_end: Callable[[str], None],
+        on_arrival: Any = None,
+    ) -> None:
+        del max_payload_bytes, on_arrival
+        self._deliver, self._on_end = deliver, on_end
+        while self.unread:
+            self.arrive(self.unread.popleft())
+
+    def arrive(self, frame: Frame | None) -> None:
+        """Take what the other end has transmitted."""
+        if self._deliver is None:
+            self.unread.append(frame)
+            self.on_unread()
+        elif frame is None:
+            self.end("the peer closed the channel")
+        elif self.is_open:
+            self._deliver(frame)
+
+    def send(self, frame: Frame) -> bool:
+        if self.is_open:
+            self._transmit(frame)
+        return self.is_open
+
+    def finish(self, reason: str) -> None:
+        self.end(reason)  # nothing is left to send
+
+    def end(self, reason: str) -> None:
+        if self.is_open:
+            self._end_reason = reason
+            self._transmit(None)
+            self._on_end(reason)
+
+
+class VirtualWire:
+    """One direction of a channel between two runners."""
+
+    def __init__(self, network: SimNetwork, source: NodeId, target: NodeId) -> None:
+        self._network, self._source, self._target = network, source, target
+        self._send, self._sent = trio.open_memory_channel[tuple[float, Frame | None]](math.inf)
+
+    def transmit(self, frame: Frame | None) -> None:
+        self._send.send_nowait((shared_time(), frame))
+
+    async def carry(self, target: VirtualChannel) -> None:
+        """Deliver frames until the channel is closed."""
+        async for sent_at, frame in self._sent:
+            await sleep_until_shared(sent_at + self._network.latency_seconds)
+            await self._network.clear(self._source, self._target, channel=True)
+            target.arrive(frame)
+            if frame is None:
+                return
+
+
+class VirtualExchange:
+    """`pipeline.all_reduce.RankExchange` over virtual channels."""
+
+    def __init__(
+        self,
+        thread: VirtualThread,
+        epoch: int,
+        others: Sequence[VirtualChannel],
+        progress: RunnerCounters,
+        check: Callable[[], None],
+    ) -> None:
+        self._thread, self._epoch, self._others, self._progress, self._check = thread, epoch, others, progress, check
+        for other in others:
+            other.on_unread = thread.wake
+
+    def exchange(self, data: memoryview) -> list[memoryview]:
+        for other in self._others:
+            other.send(Frame(FrameKind.STEP, self._epoch, 0, bytes(data)))
+        return [memoryview(self._receive(other).control) for other in self._others]
+
+    def _receive(self, other: VirtualChannel) -> Frame:
+        began, is_late = shared_time(), False
+        while not other.unread:
+            if shared_time() - began >= WAIT_SECONDS:
+                is_late = True
+                self._progress.wait()
+                self._check()
+            if shared_time() - began >= PATIENCE_SECONDS:
+                raise PipelineBroken("sums", other.seat, "its part of an all-reduce did not come")
+            self._thread.wait(WAIT_SECONDS)
+        if is_late:
+            self._progress.go_on()
+        if (frame := other.unread.popleft()) is None:
+            raise PipelineBroken("sums", other.seat, "the peer closed the channel")
+        return frame
+
+
+class TimedStage(ExactStage):
+    """A stage that calls `compute` for each forward pass, with its control part and its number of prompt tokens."""
+
+    def __init__(self, load: LoadSeat, compute: Callable[[StepControl, int], None]) -> None:
+        super().__init__(load)
+        self._spend = compute
+        self._was_in_ring = False
+
+    def warm_up(self, tokens: int) -> None:
+        self._spend(StepControl(), tokens)
+
+    def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        self._spend(control, 0 if control.samples else tokens.size)
+        return super().forward(control, tokens, carried)
+
+    def open_channel(self, kind: ChannelKind, rank: int, others: Sequence[Channel], *_: Any, **_named: Any) -> _Ring:
+        """As with MLX, a process can be in only one ring in its life."""
+        del kind, rank
+        if self._was_in_ring:
+            raise PipelineBroken("sums", others[0].seat, "a process was in a ring of MLX before")
+        self._was_in_ring = True
+        return _Ring()
+
+
+class _Ring:
+    """An `EngineChannel` and its `EngineHop` that leave all data on the seats' own channels."""
+
+    def step(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def pipeline_hop(self, max_payload_bytes: int) -> Self:
+        del max_payload_bytes
+        return self
+
+    def send(self, channel: Channel, frame: Frame) -> None:
+        channel.send(frame)
+
+    def receive(self, notice: Frame) -> Frame:
+        return notice
+
+    def close(self, why: str) -> None: ...
