@@ -109,8 +109,10 @@ def test_an_old_module_runs_as_a_program() -> None:
 
 @pytest.mark.parametrize("program", RELEASED_PROGRAMS)
 def test_a_released_program_is_still_a_program(program: str) -> None:
-    while (spec := find_spec(f"meshinfer.{program}")) and spec.origin is None:
+    spec = find_spec(f"meshinfer.{program}")
+    while spec and spec.origin is None:
         program = RENAMED[program]
+        spec = find_spec(program if program.startswith("meshinfer_testing.") else f"meshinfer.{program}")
     assert spec is not None
     assert 'if __name__ == "__main__":' in Path(str(spec.origin)).read_text()
 
