@@ -10,10 +10,8 @@ A planner calls it over the network, or directly if it is this node.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
-from functools import partial
-from typing import Any
 
 import trio
 
@@ -110,10 +108,13 @@ class SeatService:
         self._announcements = SeatAnnouncements()
         self.on_deletion: Callable[[Deletion], None] | None = None
         """Called for each deletion of an instance, also of one without seats here."""
-        this_node.transport.serve(LEASE, self._on_lease)
-        this_node.transport.serve(COMMIT, partial(_on_call, SeatRef, self.commit))
-        this_node.transport.serve(RELEASE, partial(_on_call, SeatRef, self.release))
-        this_node.transport.serve(DELETE, partial(_on_call, Deletion, self.delete))
+        for method, handler in (
+            (LEASE, self._on_lease),
+            (COMMIT, self._on_commit),
+            (RELEASE, self._on_release),
+            (DELETE, self._on_delete),
+        ):
+            this_node.transport.serve(method, handler)
 
     async def run(self) -> None:
         """Serve until cancelled; every runner is gone when this returns."""
@@ -238,6 +239,18 @@ class SeatService:
     async def _on_lease(self, peer: NodeId, payload: bytes) -> bytes:
         return encode(await self.lease(decode(Lease, payload), peer))
 
+    async def _on_commit(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(await self.commit(decode(SeatRef, payload)))
+
+    async def _on_release(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(await self.release(decode(SeatRef, payload)))
+
+    async def _on_delete(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(await self.delete(decode(Deletion, payload)))
+
     # --- watching -------------------------------------------------------------------------------
 
     async def _watch_view(self) -> None:
@@ -285,7 +298,3 @@ class SeatService:
                 memory_promised_bytes=self._ledger.promised_bytes,
                 blocked=blocked,
             )
-
-
-async def _on_call(kind: type[Any], handle: Callable[[Any], Awaitable[Done]], _peer: NodeId, payload: bytes) -> bytes:
-    return encode(await handle(decode(kind, payload)))
