@@ -42,14 +42,14 @@ SECTIONS = {
     "pipeline": Section("rivals"),
     "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),
     "prefix-cache": Section("prefix_cache --stages 2"),
-    "speculative-decoding": Section("speculative_decoding"),
+    "speculative-decoding": Section("speculative_decoding --tokens 28"),
     "failover": Section("failover short"),
-    "failover-long": Section("failover long --rounds 2", "--rounds 1 --words 200"),
+    "failover-long": Section("failover long --rounds 1", "--words 200"),
     "prediction": Section("prediction --only loopback --stages 1,3 --tokens 64", "--runs 1"),
     "memory": Section("memory --only smollm2-135m --nodes 2 --shapes 1x2048 4x256", "--shapes 1x512"),
     "planning": Section("planner --nodes 4 32 1000", "--repeats 1"),
     "transfer": Section("transfers --mib 512", "--rounds 1 --mib 128"),
-    "idle": Section("idle --seats 3 --warm-up 40 --seconds 20", "--warm-up 5 --seconds 5"),
+    "idle": Section("idle --seats 3 --warm-up 35 --seconds 15", "--warm-up 5 --seconds 5"),
     "first-answer": Section("first_answer --installed --rounds 1"),
 }
 

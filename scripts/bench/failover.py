@@ -132,7 +132,7 @@ def token_times(group: AgentGroup[OneMachine], prompt: Sequence[int]) -> list[fl
                 assert nodes[1] not in event["node_ids"], "the response ended before the fault"
                 return event["token_seconds"]
             if number == KILL_AT_EVENT:
-                assert stages(group) == nodes, "the planner has moved the model; is the machine idle?"
+                assert stages(group) == nodes, "a failover happened before the fault; is the machine idle?"
                 group.kill(victim)
     raise SystemExit("The response ended without its result.")
 
