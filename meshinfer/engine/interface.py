@@ -263,7 +263,10 @@ class EngineStage(Protocol):
         ...
 
     def truncate(self, session: int, length: int) -> None:
-        """Truncate a session's cache. To 0 this is always possible; otherwise ProtocolError is raised below its `lowest`."""
+        """Truncate a session's cache, to 0 or to at least its `lowest`. Raises ProtocolError for other lengths.
+
+        An engine that follows `control.operations` also refuses a session that is in a padded batch.
+        """
         ...
 
     def detach(

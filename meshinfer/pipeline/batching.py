@@ -1,4 +1,4 @@
-"""Continuous batching in the first stage: which sessions run together, and which forward pass comes next.
+"""Continuous batching in the first stage: which sessions run together, and the rows of their forward passes.
 
 Running sessions are spread over *micro-batches*. Each has its own cycle: a forward pass with one token of each of its
 sessions, and the next one when the last stage has sampled their tokens. While the tokens of one micro-batch are on their

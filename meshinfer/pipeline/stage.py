@@ -164,6 +164,8 @@ class PipelineStage(EngineStage):
         """
         self._apply(control, tokens.shape[1] if part == "compute" else 0)
         number, trace = self._one_session(control)
+        if self.batches().get(number, control.cache) != control.cache:
+            raise ProtocolError(f"session {number} on cache {control.cache}", expected="the cache that it has here")
         ((_, position, count),) = control.rows
         if part == "compute":
             outputs = self._compute(control if control.parts else replace(control, parts=(part,)), tokens, carried)

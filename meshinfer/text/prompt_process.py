@@ -56,6 +56,8 @@ class _PromptServer:
                 self._last = time.monotonic()
         except (EOFError, OSError):
             os._exit(0)  # the agent is gone, or does not need this model any more
+        finally:
+            connection.close()  # after any other error, the agent must not wait for a reply
 
     def _reply(self, name: str, arguments: list[Any], options: dict[str, Any]) -> bytes:
         if name == "breaker_bits":  # its argument is the key of a cache

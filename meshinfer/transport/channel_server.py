@@ -85,7 +85,7 @@ class ChannelServer(ABC, Generic[Grant]):
     def _run(self, secure: SecureSocket, grant: Grant) -> None:
         try:
             self._serve(secure, grant)
-        except (MeshinferError, OSError, ValueError):  # the dialler notices that the channel has ended, and reports it
+        except (MeshinferError, OSError):  # the dialler notices that the channel has ended, and reports it
             pass
         finally:
             with self._lock:

@@ -185,8 +185,9 @@ class ProbeListener(ChannelServer[int]):
 
     def _serve(self, secure: SecureSocket, grant: int) -> None:
         """`grant` is the number of bytes that the bursts may use."""
-        secure.send_all(WELCOME, DIAL_SECONDS)
-        _answer(_Wire(secure, time.monotonic() + PROBE_SECONDS), LATENCY_BYTES + grant, self._count)
+        with suppress(ValueError):  # the dialler notices that the probe has ended, and reports it
+            secure.send_all(WELCOME, DIAL_SECONDS)
+            _answer(_Wire(secure, time.monotonic() + PROBE_SECONDS), LATENCY_BYTES + grant, self._count)
 
     def _count(self, byte_count: int) -> None:
         with self._lock:

@@ -122,7 +122,8 @@ def _install(*arguments: str) -> None:
     command = [*installer, "--only-binary=:all:", *arguments]
     try:
         # The installer's progress goes to standard error, since an engine job prints its result on standard output.
-        done = run_tool(command, INSTALL_SECONDS, env=environment, stdout=2)
+        # It keeps standard input, because it may ask for the login of a package index.
+        done = run_tool(command, INSTALL_SECONDS, env=environment, stdin=None, stdout=2)
     except TimeoutError as error:
         raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
     if done.returncode != 0:

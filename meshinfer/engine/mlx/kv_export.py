@@ -72,6 +72,8 @@ def import_entry(entry: Entry, data: bytes, layout: Layout) -> None:
             if shape != expected:
                 raise ProtocolError(f"a KV cache of shape {shape}", expected=str(expected))
             # A CPU computes in float32, a GPU in the model's type.
+            if dtype != spec.dtype and not ("float" in dtype and "float" in spec.dtype):
+                raise ProtocolError(f"a KV cache of type {dtype}", expected=spec.dtype)
             arrays.append(from_bytes(TensorSpec(dtype, shape), content).astype(getattr(mx, spec.dtype)))
         if type(part) is KVCache:
             part.update_and_fetch(*arrays)

@@ -6,6 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.mlx.kv_export import _Exported
+from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.records import Sampling
 from tests.pipeline.resume_kit import FragilePipeline, wanted
 
@@ -32,3 +35,14 @@ def test_a_window_that_has_wrapped_is_exported_only_at_its_end():
     pipeline.run([wanted(1, PROMPT, 1, GREEDY)])
     assert pipeline.stages[0].export_prefix(PROMPT[:-1]) is None
     assert pipeline.stages[0].export_prefix(PROMPT, 30) is not None
+
+
+def test_a_cache_of_integers_is_refused():
+    pipeline = FragilePipeline("llama")
+    pipeline.run([wanted(1, PROMPT, 1, GREEDY)])
+    data = pipeline.stages[0].export_prefix(PROMPT)
+    assert data is not None
+    exported = decode(_Exported, data, len(data))
+    parts = tuple(tuple(("int32", shape, content) for _, shape, content in part) for part in exported.parts)
+    with pytest.raises(ProtocolError, match="type int32"):
+        FragilePipeline("llama").stages[0].import_prefix(PROMPT, 0, encode(replace(exported, parts=parts)))
