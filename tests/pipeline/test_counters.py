@@ -1,7 +1,5 @@
 """How heartbeats report the duration of steps."""
 
-import time
-
 import pytest
 
 from meshinfer.pipeline.counters import RunnerCounters
@@ -25,12 +23,9 @@ def test_computing_seconds_use_the_engine_s_clock() -> None:
     assert 2.0 < progress.heartbeat().computing_seconds < 3.0
 
 
-def test_the_longest_prefill_step_is_reported_without_the_warm_up(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_longest_prefill_step_is_reported_without_the_warm_up() -> None:
     now = 100.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    progress = RunnerCounters()
+    progress = RunnerCounters(clock=lambda: now)
     reported: list[tuple[float, int]] = []
     for tokens, seconds in ((16, 30.0), (512, 4.0), (20, 1.0), (256, 3.0)):
         progress.begin_step(tokens)
@@ -43,10 +38,9 @@ def test_the_longest_prefill_step_is_reported_without_the_warm_up(
     assert (heartbeat.prompt_seconds, heartbeat.prompt_tokens, heartbeat.busy_tokens) == (4.0, 512, 0)
 
 
-def test_a_slow_first_step_weighs_no_more_than_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_first_step_weighs_no_more_than_later_ones() -> None:
     now = 100.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
-    progress = RunnerCounters()
+    progress = RunnerCounters(clock=lambda: now)
     for seconds in (2.0, *[0.1] * 9):
         progress.begin_step(0)
         now += seconds

@@ -25,7 +25,7 @@ from meshinfer.serving.machine.speed_probe import (
     SpeedProbe,
     step_seconds,
 )
-from meshinfer.serving.machine.speed_process import ProbeQuestion, _answer, machine_fingerprint
+from meshinfer.serving.machine.speed_process import ProbeQuestion, _report, machine_fingerprint
 from meshinfer.serving.machine.throttling import KEPT_SECONDS
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
@@ -357,7 +357,7 @@ def test_engine_settings_change_the_fingerprint(monkeypatch: pytest.MonkeyPatch)
 )
 def test_a_probe_without_an_answer_reports_the_reason(code: int, output: bytes, reason: str) -> None:
     with pytest.raises(MeshinferError, match=reason):
-        _answer(subprocess.CompletedProcess([], code, output, b"text on stderr"))
+        _report(subprocess.CompletedProcess([], code, output, b"text on stderr"))
 
 
 def test_kernels_and_cores_change_the_fingerprint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
