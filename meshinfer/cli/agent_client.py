@@ -131,7 +131,7 @@ def checked_event(text: str) -> Any:
 
 @contextmanager
 def explained_errors(url: str) -> Generator[None]:
-    """Turn the errors of httpx into those of `explain`."""
+    """Replace an httpx error with the message that `explain` gives for it."""
     import httpx
 
     try:

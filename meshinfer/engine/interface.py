@@ -272,7 +272,7 @@ class EngineStage(Protocol):
     def detach(
         self, control: StepControl, lengths: dict[int, int], keep: Collection[int]
     ) -> Mapping[int, SequenceCache]:
-        """Free the caches of `control.ended`, except those of the sessions in `keep`, which are returned.
+        """Detach the KV caches of `control.ended`. Return them for the sessions in `keep`, and free the rest.
 
         `lengths` has the number of tokens of each session. An engine that pads batches may follow the scheduler's layout of
         them, `control.operations`, and then updates the `lengths` that it changes. Other engines ignore that layout.
@@ -280,7 +280,7 @@ class EngineStage(Protocol):
         ...
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, SequenceCache]:
-        """Free all attached caches, except those of sessions in `lengths` that have that many tokens, which are returned."""
+        """Detach all KV caches. Return each one whose token count matches `lengths`, and free the rest."""
         ...
 
     def copy_cache(self, session: int, length: int) -> SequenceCache | None:

@@ -289,7 +289,7 @@ class MicroBatches:
         draft: Sequence[int] = ()
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
         if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup):
-            draft = lookup.guess()  # with more rows, a step takes longer with each further token
+            draft = lookup.guess()  # only for one row: in a larger batch, each draft token slows the step
             if not draft and self._draft and self.count == 1:
                 draft = self._draft(chosen.rows[0].session, lookup.tokens)
             draft = draft[: most_tokens - 1]

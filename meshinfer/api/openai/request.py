@@ -39,8 +39,8 @@ from meshinfer.api.validation import what_is
 MAX_CHOICES = 128
 
 
-# OpenAI's fields about end users, storage, caching, speed and price, and those of other servers that clients also send
-# to this one. By their definitions they do not change a response.
+# These fields do not change a response. OpenAI defines them for end users, storage, caching, speed and price; the rest
+# belong to other servers, and clients send them here too.
 IGNORED = frozenset(
     (
         *("user", "metadata", "store", "safety_identifier", "service_tier", "prediction"),

@@ -1,10 +1,10 @@
 """Converts the KV cache of a range of positions to bytes, and appends such bytes to a cache.
 
-    keys and values    those of the range
+    keys and values    one entry for each position in the range
     sliding window     the whole window at the end of the range, oldest token first
     recurrent state    the state at the end of the range
 
-MLX checks no shape when it writes into a cache, so an import compares each array with those of a cache that has run.
+MLX does not check shapes when it writes into a cache, so an import validates each array against the stage's `Layout`.
 """
 
 from __future__ import annotations

@@ -170,7 +170,7 @@ _DIGEST = re.compile(r"sha256[:-]([0-9a-f]{64})")
 _MAX_MANIFEST_BYTES = 1024 * 1024
 _SERVICE_ROOTS = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/.ollama/models", "/var/lib/ollama/models",
                   "/var/lib/ollama", "/var/snap/ollama/common/models")  # fmt: skip
-"""The stores of the Linux service: that of Ollama's installer, and those of distributions."""
+"""Where Ollama's Linux service stores models, if its own installer or a distribution set it up."""
 
 
 @dataclass(frozen=True, slots=True)
