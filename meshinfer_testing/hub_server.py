@@ -1,4 +1,4 @@
-"""A small model hub on loopback, for tests: the hub's file list, its files with ranges, and its errors.
+"""A small model hub on loopback, for tests: the hub's search and file list, its files with ranges, and its errors.
 
 python -m meshinfer_testing.hub_server owner/name=DIRECTORY …     # then pull with HF_ENDPOINT=http://127.0.0.1:PORT
 """
@@ -16,6 +16,7 @@ from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 
 REVISION = "c0ffee" + "0" * 34
 _WEIGHTS = "model.safetensors"
@@ -70,6 +71,8 @@ class HubServer:
     """Wait for `go_on` once, after this many bytes of the weights; 0: never."""
     max_answer_bytes: int = field(default=0, kw_only=True)
     """Answer 400 to a request for more bytes, as the hub does for hundreds of gigabytes; 0: no limit."""
+    summaries: dict[str, dict[str, object]] = field(default_factory=dict[str, dict[str, object]], kw_only=True)
+    """What a search says about each repository besides its id: `downloads`, `pipeline_tag`, `config`…"""
     go_on: threading.Event = field(default_factory=threading.Event)
     served: list[tuple[str, str, str]] = field(default_factory=list[tuple[str, str, str]])
     """(method, file, Range)"""
@@ -129,6 +132,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         hub, path = self.server_state, self.path.partition("?")[0]
+        if path == "/api/models":
+            return self._reply(hub.next_of(hub.lists) or self._search(parse_qs(urlsplit(self.path).query)))
         for repository, files in hub.repositories.items():
             if path in (f"/api/models/{repository}", f"/api/models/{repository}/revision/{hub.revision}"):
                 return self._reply(hub.next_of(hub.lists) or self._list(repository, files))
@@ -137,6 +142,15 @@ class _Handler(BaseHTTPRequestHandler):
                 if path.startswith(prefix):
                     return self._file(files, path.removeprefix(prefix))
         return self._reply(Reply(404, {"X-Error-Code": "RepoNotFound"}))
+
+    def _search(self, query: Mapping[str, list[str]]) -> Reply:
+        hub, words = self.server_state, query["search"][0].casefold().split()
+        found = [
+            {"id": name, **hub.summaries.get(name, {})}
+            for name in hub.repositories
+            if all(word in name.casefold() for word in (*words, *query.get("filter", ())))
+        ]
+        return Reply(200, {"Content-Type": "application/json"}, json.dumps(found).encode())
 
     def _list(self, repository: str, files: Mapping[str, Content]) -> Reply:
         siblings: list[dict[str, object]] = [{"rfilename": name} for name in files]

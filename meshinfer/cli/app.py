@@ -20,6 +20,7 @@ from meshinfer.cli import (
     load,
     models,
     plan,
+    search,
     service,
     simulate,
     status,
@@ -40,7 +41,7 @@ _UsageError: type[Exception] = typer.BadParameter.__mro__[1]
 COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("ask", "generate", "complete", "prompt", "talk"), "run MODEL"),
     **dict.fromkeys(("download", "get", "fetch", "install", "add", "create", "import"), "pull MODEL"),
-    **dict.fromkeys(("model", "search"), "models list"),
+    "model": "models list",
     **dict.fromkeys(("remove", "delete", "uninstall"), "rm MODEL"),
     **dict.fromkeys(("nodes", "peers", "devices", "top", "info", "health", "topology", "links"), "status"),
     **dict.fromkeys(("server", "start", "daemon", "agent", "api", "node"), "up"),
@@ -53,7 +54,7 @@ COMMANDS: Mapping[str, str] = {
     "help": "--help",
 }
 MODELS: Mapping[str, str] = {
-    **dict.fromkeys(("search", "info"), "models list"),
+    "info": "models list",
     **dict.fromkeys(("add", "get", "download", "fetch", "install", "create", "import"), "models pull MODEL"),
     **dict.fromkeys(("remove", "delete", "uninstall"), "models rm MODEL"),
     "ps": "ps",
@@ -136,6 +137,8 @@ app.command(rich_help_panel="Models")(inventory.ps)
 app.command(rich_help_panel="Models")(inventory.show)
 app.command(rich_help_panel="Models")(unload.stop)
 app.command("rm", rich_help_panel="Models")(inventory.remove)
+app.command(hidden=True)(search.search)
+models.app.command()(search.search)
 models.app.command("rm")(inventory.remove_unloaded)
 models.app.command("ls", hidden=True)(models.list_models)
 app.add_typer(models.app, name="models", cls=_Models, rich_help_panel="Models")

@@ -10,11 +10,12 @@ A full name always takes precedence over a partial match. Otherwise:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 
 from meshinfer.api.model_names import mesh_name, model_with_part
-from meshinfer.base.errors import BadInput
+from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import KNOWN, parse_model_name
+from meshinfer.models.catalogue import EDITIONS, KNOWN, parse_model_name
 from meshinfer.models.ollama_names import LATEST
 
 
@@ -62,9 +63,19 @@ def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = 
         return tagged
     pullable = [alias for alias, model_id in aliases.items() if model_id not in held]
     for names in (held, elsewhere, pullable) if prefer_held else ([*held, *elsewhere, *pullable],):
-        if found := model_with_part(name, names):
+        if found := _stable_match(name, names):
             return aliases.get(found, found)
     return name
+
+
+def _stable_match(part: str, names: Collection[str]) -> str | None:
+    """As `model_with_part`, but a longer catalogue does not make a part ambiguous that once selected a model."""
+    *earlier, _ = sorted(set(EDITIONS.values()))
+    for edition in earlier:
+        with suppress(UnknownModel):
+            if found := model_with_part(part, (name for name in names if EDITIONS.get(name, 0) <= edition)):
+                return found
+    return model_with_part(part, names)
 
 
 def _spelled(plain: str, names: Iterable[str]) -> str | None:

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 AGENT_LOOKS_SECONDS = 10.0
 """How long to wait until the agent has noticed a change of its store. It polls every 2 s; a busy machine takes longer."""
 
-app = App(help="List, pull and remove models.", no_args_is_help=True, rich_markup_mode="markdown")
+app = App(help="List, search, pull and remove models.", no_args_is_help=True, rich_markup_mode="markdown")
 
 
 def store_of(home: Path | None) -> ModelStore:

@@ -1,15 +1,17 @@
-"""The models of this node, and a short list of known models with aliases.
+"""The models of this node, and the known models with aliases (`catalogue.toml`).
 
-The list has a small model for a first try, and one or two popular models for each amount of memory. Any other hub
+The list has a small model for a first try, and the most used models for each amount of memory. Any other hub
 repository in mlx-lm's format can be pulled by its full name.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+import tomllib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from importlib.resources import files
 
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
@@ -33,38 +35,10 @@ class KnownModel:
     about: str
 
 
-KNOWN = (
-    KnownModel("smollm2-135m", SMOLLM2_ID, 117_000_000, "tiny, to try the mesh; from the Python package index, no hub"),
-    KnownModel("qwen3-0.6b", ModelId("mlx-community/Qwen3-0.6B-4bit"), 343_000_000, "any laptop; thinks first"),
-    KnownModel("llama-3.2-1b", ModelId("mlx-community/Llama-3.2-1B-Instruct-4bit"), 713_000_000, "any laptop"),
-    KnownModel("gemma-3-1b", ModelId("mlx-community/gemma-3-1b-it-4bit"), 771_000_000, "any laptop"),
-    KnownModel(
-        "llama-3.2-3b", ModelId("mlx-community/Llama-3.2-3B-Instruct-4bit"), 1_830_000_000, "one laptop of 8 GB"
-    ),
-    KnownModel("qwen3-4b", ModelId("mlx-community/Qwen3-4B-Instruct-2507-4bit"), 2_280_000_000, "one laptop of 8 GB"),
-    KnownModel(
-        "llama-3.1-8b", ModelId("mlx-community/Meta-Llama-3.1-8B-Instruct-4bit"), 4_530_000_000, "one laptop of 16 GB"
-    ),
-    KnownModel("qwen3-8b", ModelId("mlx-community/Qwen3-8B-4bit"), 4_620_000_000, "one laptop of 16 GB; thinks first"),
-    KnownModel(
-        "qwen3-30b-a3b",
-        ModelId("mlx-community/Qwen3-30B-A3B-4bit"),
-        17_200_000_000,
-        "one laptop of 32 GB, or three of 16; fast for its size (3B active)",
-    ),
-    KnownModel(
-        "llama-3.3-70b",
-        ModelId("mlx-community/Llama-3.3-70B-Instruct-4bit"),
-        39_700_000_000,
-        "one laptop of 64 GB, three of 24, or five of 16",
-    ),
-    KnownModel(
-        "qwen3-235b-a22b",
-        ModelId("mlx-community/Qwen3-235B-A22B-Instruct-2507-4bit"),
-        132_000_000_000,
-        "three laptops of 64 GB, or six of 36 (22B active)",
-    ),
-)
+_LISTED = tomllib.loads(files("meshinfer.models").joinpath("catalogue.toml").read_text(encoding="utf-8"))["models"]
+KNOWN = tuple(KnownModel(row["alias"], ModelId(row["model_id"]), row["size_bytes"], row["about"]) for row in _LISTED)
+EDITIONS: Mapping[str, int] = {row["alias"]: row["edition"] for row in _LISTED}
+"""For each alias, the edition of the list that added it."""
 
 _BY_NAME = {name.casefold(): known for known in KNOWN for name in (known.alias, known.model_id)}
 

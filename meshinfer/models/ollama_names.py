@@ -17,7 +17,7 @@ LATEST = ":latest"
 _OLLAMA_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/:-]{0,255}")
 _WORD = re.compile(r"(?:q|mxfp|nvfp|bf|fp)\d+|v?\d+(?:\.\d+)*[a-z]*|[a-z]+")
 _SAME_MODEL = re.compile(
-    r"meta|instruct|it|chat|hf|mlx"
+    r"meta|nvidia|instruct|it|chat|hf|mlx"
     r"|v[\d.]+|\d{4}"  # releases: `v0.3`, `2507`
     r"|[\d.]+[bm]|a"  # sizes: `llama3.2` can be any; `30b-a3b` has 3 billion active weights
     r"|\d+bits?|(q|mxfp|nvfp|bf|fp)\d+|dwq|awq|gptq"  # formats of the weights

@@ -119,7 +119,7 @@ def test_invalid_command_line_gives_exit_code_2(arguments: list[str]):
         ("stop", "meshinfer leave"),
         ("delete llama", "meshinfer rm llama"),
         ("start", "meshinfer up"),
-        ("models search", "meshinfer models list"),
+        ("models info", "meshinfer models list"),
         ("staus", "status"),
     ],
 )

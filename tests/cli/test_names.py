@@ -36,6 +36,8 @@ def test_an_ambiguous_part_lists_the_candidates():
     [
         ("qwen", HELD[1]),
         ("gemma", "mlx-community/gemma-3-1b-it-4bit"),
+        ("30b", "mlx-community/Qwen3-30B-A3B-4bit"),  # as before later editions of the catalogue
+        ("glimmer", "mlx-community/Muse-Glimmer-30B-4bit"),
         ("qwen3-8b", "mlx-community/Qwen3-8B-4bit"),
         ("ana/Qwen3-8B", "ana/Qwen3-8B"),
         ("llama3.2:3b", "llama3.2:3b"),

@@ -8,9 +8,11 @@ import json
 import os
 import sys
 import threading
+import tomllib
 import zipfile
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib.resources import files
 from pathlib import Path
 from typing import ClassVar
 
@@ -113,7 +115,32 @@ def test_the_error_for_a_missing_model_advises_a_pull_where_possible(name: str, 
     assert (f"models pull {name}" in str(not_in_mesh(ModelId(name), held))) is can_be_pulled
     assert "m0, m1, m2, m3, m4, m5, m6, m7 or 2 more" in str(not_in_mesh(ModelId(name), held))
     assert "expected" not in str(not_in_mesh(ModelId(name), []))
-    assert "models pull llama-3.2-1b`" in str(not_in_mesh(KNOWN[2].model_id, held)), "the name that the README has"
+    assert "models pull llama-3.2-1b`" in str(not_in_mesh(resolve("llama3.2:1b"), held))
+
+
+def test_each_entry_of_the_catalogue_is_unique_and_has_a_source() -> None:
+    data = tomllib.loads(files("meshinfer.models").joinpath("catalogue.toml").read_text())
+    assert {row["source"] for row in data["models"]} == data["sources"].keys()
+    assert all(resolve(known.alias) == resolve(known.model_id) == known.model_id for known in KNOWN)
+    assert len({known.model_id for known in KNOWN}) == len(KNOWN)
+    assert list(KNOWN) == sorted(KNOWN, key=lambda known: known.size_bytes)
+
+
+@pytest.mark.parametrize(
+    ("name", "alias"),
+    [
+        ("qwen3:30b", "qwen3-30b-a3b"),
+        ("qwen3.8:27b", "qwen3.8-27b"),
+        ("qwen3.6:35b", "qwen3.6-35b-a3b"),
+        ("qwen3-coder:30b", "qwen3-coder-30b-a3b"),
+        ("gemma4:e4b", "gemma-4-e4b"),
+        ("gemma4:26b", "gemma-4-26b-a4b"),
+        ("gpt-oss:20b", "gpt-oss-20b"),
+        ("nemotron-3.5-lightning:30b", "nemotron-3.5-30b-a3b"),
+    ],
+)
+def test_ollamas_names_select_models_of_the_catalogue(name: str, alias: str) -> None:
+    assert resolve(name) == resolve(alias)
 
 
 def test_the_catalogue_lists_stored_models_first(store: ModelStore, tmp_path: Path) -> None:

@@ -255,6 +255,14 @@ def card_of(shape: Shape) -> ModelCard:
     )
 
 
+def shape_of_size(size_bytes: int) -> Shape:
+    """A dense Llama with that many bytes. Models with windows or recurrent layers need less KV cache than it does."""
+    layers, hidden = (16, 2048) if size_bytes < GIB else (48, 4096)
+    weights = size_bytes * 8 / 4.5 - 65_536 * hidden
+    inner = (weights / layers / hidden - 2 * (hidden + 512)) / 3
+    return Shape(layers, hidden, int(inner), hidden // 128, 4, 128, 65_536, True)
+
+
 def laptops_of(known: KnownModel) -> list[tuple[int, int]]:
     """Each (number, GiB) that its line names. A line without any promises the smallest laptop."""
     named = re.findall(rf"({'|'.join(NUMBERS)}) (?:laptops? )?of (\d+)", known.about)
@@ -267,7 +275,7 @@ async def test_a_known_model_plans_on_the_laptops_that_its_line_names(
     known: KnownModel, mac: Mac, tmp_path: Path
 ) -> None:
     """With the usual context for one conversation."""
-    card = card_of(SHAPES[known.alias])
+    card = card_of(SHAPES.get(known.alias) or shape_of_size(known.size_bytes))
     # The rest of the files is the tokenizer.
     assert 0.94 < card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED) / known.size_bytes < 1.005
     for count, mac.gib in laptops_of(known):

@@ -1,0 +1,128 @@
+"""`meshinfer models search`: finds models in the catalogue and on the hub, and estimates which fit this mesh."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+from rich.text import Text
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.units import format_bytes
+from meshinfer.cli.agent_client import NoAgent, get
+from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption
+from meshinfer.cli.settings_file import settings_of
+from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.system.memory import available_bytes
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
+
+# As in the page's catalogue. These cover a short conversation's KV cache and the activations.
+_MEMORY_PER_FILE_BYTE = 1.1
+_WORKING_BYTES = 128 * 2**20
+_NAMED_NODES = 3
+_THIS_MACHINE = "this machine"
+
+
+def search(
+    words: Annotated[list[str], typer.Argument(metavar="WORDS", help="Parts of a name, such as `qwen3.5 9b`.")],
+    limit: Annotated[int, typer.Option(min=1, max=100, help="Show at most this many models of the hub.")] = 15,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Search the catalogue and the hub, and show which models fit this mesh.
+
+    The fit is estimated from the size of the weights. `meshinfer plan MODEL` computes it exactly, with the speed.
+    """
+    from meshinfer.models.catalogue import KNOWN
+    from meshinfer.models.sources.hub_search import has_words, search_hub, search_words
+
+    wanted = search_words(" ".join(words))
+    if not any(char.isalnum() for word in wanted for char in word):
+        raise BadInput("there is nothing to search for", expected="parts of a name, such as `qwen3.5 9b`")
+    rooms = _rooms(api, home, api_key)
+    rows = {
+        str(known.model_id): _row(known.model_id, known.size_bytes, rooms, alias=known.alias, about=known.about)
+        for known in KNOWN
+        if has_words(wanted, f"{known.alias} {known.model_id} {known.about}")
+    }
+    try:
+        with err.status("searching the hub …"):
+            matches = search_hub(wanted, limit)
+    except MeshinferError as error:
+        if not rows:
+            raise MeshinferError(error.what, do="`meshinfer models list` shows the models with a short name") from error
+        err.print(f"Only the catalogue was searched: {printable(error.what)}", markup=False, soft_wrap=True)
+        matches = []
+    for match in matches:
+        row = rows.get(match.model_id) or _row(match.model_id, match.size_bytes, rooms, problem=match.problem)
+        rows[match.model_id] = row | {"downloads": match.downloads, "gated": match.is_gated}
+    found = sorted(rows.values(), key=lambda row: (bool(row["problem"]), not row["fits"]))
+    if as_json:
+        print_json(found)
+    elif not found:
+        err.print(f"No model has {printable(' '.join(wanted))!r} in its name.", markup=False)
+    else:
+        out.print(_table(found), crop=False)
+        alone = "No agent runs, so only this machine's free memory is counted. " if _THIS_MACHINE in rooms else ""
+        err.print(f"{alone}`meshinfer plan MODEL` shows the exact fit and the speed.", style="dim", soft_wrap=True)
+
+
+def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[str, int]]:
+    """By node id, its name and its memory for a model. Without an agent: those of this machine."""
+    settings = settings_of(home)
+    try:
+        nodes = get(agent_url(api, home), api_key, "/topology")["nodes"]
+    except NoAgent:
+        if api:
+            raise
+        offered = settings.memory_limit_bytes or int(available_bytes() * (1 - settings.memory_reserve))
+        nodes = {_THIS_MACHINE: {"name": _THIS_MACHINE, "memory_bytes": offered, "leaving": False}}
+    return {
+        node_id: (node["name"], max(0, node["memory_bytes"] - settings.runner_overhead_bytes))
+        for node_id, node in nodes.items()
+        if not node["leaving"]
+    }
+
+
+def _row(model_id: str, size_bytes: int, rooms: dict[str, tuple[str, int]], **facts: str) -> dict[str, Any]:
+    """A result, with the fewest nodes that hold it. `fits` is None if it has no known size or cannot run."""
+    row: dict[str, Any] = {"id": model_id, "alias": "", "about": "", "problem": "", **facts}
+    row |= {"size_bytes": size_bytes or None, "downloads": None, "gated": False}
+    if row["problem"] or not size_bytes:
+        return row | {"fits": None, "nodes": [], "missing_bytes": 0}
+    missing, names = int(size_bytes * _MEMORY_PER_FILE_BYTE) + _WORKING_BYTES, list[str]()
+    for name, room in sorted(rooms.values(), key=lambda node: (-node[1], node[0])):
+        if missing > 0:
+            names.append(name)
+            missing -= room
+    return row | {"fits": missing <= 0, "nodes": names if missing <= 0 else [], "missing_bytes": max(0, missing)}
+
+
+def _table(rows: list[dict[str, Any]]) -> Table:
+    table = Table("MODEL", "SIZE", "DOWNLOADS", "FITS", "", right=("SIZE", "DOWNLOADS"), folds=("",))
+    for row in rows:
+        gated = "gated: accept its terms on the hub" if row["gated"] else ""
+        table.add_row(
+            row["alias"] or row["id"],
+            format_bytes(row["size_bytes"]) if row["size_bytes"] else "",
+            "" if row["downloads"] is None else f"{row['downloads']:,}",
+            Text(printable(_fit(row)), style="green" if row["fits"] else ""),
+            Text(printable(row["problem"] or row["about"] or gated), style="dim"),
+        )
+    return table
+
+
+def _fit(row: dict[str, Any]) -> str:
+    if row["fits"] is None:
+        return "cannot run" if row["problem"] else "unknown"
+    if not row["fits"]:
+        return f"needs {format_bytes(row['missing_bytes'])} more"
+    nodes = row["nodes"]
+    if len(nodes) == 1:
+        return f"on {nodes[0]}"
+    return f"across {', '.join(nodes) if len(nodes) <= _NAMED_NODES else f'{len(nodes)} nodes'}"

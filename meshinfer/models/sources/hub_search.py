@@ -1,0 +1,135 @@
+"""Searches the hub for language models, and finds for each what a pull would download and whether it can run here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from huggingface_hub import ModelInfo, constants, get_session
+from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
+
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
+from meshinfer.base.ids import parse_model_id
+from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
+from meshinfer.models.formats.runnable import is_supported
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.sources.http_download import open_client
+from meshinfer.models.sources.hub_errors import endpoint, hub_answers
+from meshinfer.models.sources.hub_gguf import gguf_files
+from meshinfer.models.sources.hub_repository import HubRepository
+
+_TASKS = (None, "text-generation", "image-text-to-text", "any-to-any")
+"""Many converted repositories name no task."""
+_CANDIDATES = 100
+"""One page of the hub's results."""
+_FIELDS = ("config", "downloads", "gated", "gguf", "pipeline_tag")
+_RESPONSE_SECONDS = 15.0
+_NO_SEARCH = (403, 404, 405, 501)
+"""What mirrors and caches respond if they only serve files."""
+_REQUESTS_AT_ONCE = 8
+"""More exceed the hub's rate limit."""
+_SEPARATORS = re.compile(r"[-_.]")
+
+
+@dataclass(frozen=True, slots=True)
+class HubMatch:
+    """A repository that a search has found."""
+
+    model_id: str
+    downloads: int
+    """In the last 30 days."""
+    is_gated: bool
+    size_bytes: int
+    """Of the weights that a pull would take; 0 if unknown."""
+    problem: str
+    """Why it cannot run here; empty if no reason is known."""
+
+
+def search_words(text: str) -> list[str]:
+    """The words of a query. A colon separates them too, as in Ollama's `qwen3.5:9b`."""
+    return text.casefold().replace(":", " ").split()
+
+
+def has_words(words: list[str], text: str) -> bool:
+    """Whether each word occurs in `text`, ignoring case and separators."""
+    plain = _SEPARATORS.sub("", text.casefold())
+    return all(_SEPARATORS.sub("", word) in plain for word in words)
+
+
+def search_hub(words: list[str], limit: int) -> list[HubMatch]:
+    """At most `limit` models with all `words` in their names: those of a supported type first, then by downloads.
+
+    Raises:
+        MeshinferError: the hub cannot be reached, or refuses.
+    """
+    if constants.HF_HUB_OFFLINE:
+        raise PeerLost("the hub is not asked while HF_HUB_OFFLINE is set")
+    open_client().close()  # reports an unusable proxy or certificate by name
+    with ThreadPoolExecutor(_REQUESTS_AT_ONCE) as pool:
+        typed = " ".join(words)
+        # Names spell `gemma4` as `gemma-4`.
+        queries = dict.fromkeys([typed, re.sub(r"(?<=[a-z]{3})(?=\d)", " ", typed)])
+        found = {model.id: model for query in queries for model in _candidates(query, pool)}
+        models = [model for model in found.values() if has_words(words, model.id)]
+        models.sort(key=lambda model: (bool(_type_problem(model)), -(model.downloads or 0), model.id))
+        return [match for match in pool.map(_match, models[:limit]) if match]
+
+
+def _candidates(query: str, pool: ThreadPoolExecutor) -> list[ModelInfo]:
+    # MLX's conversions have few downloads beside the originals, so they get a page of their own.
+    pages = pool.map(partial(_page, query), [{"filter": "mlx"}, {}])
+    found = {model.id: model for page in pages for model in page}
+    return [model for model in found.values() if model.pipeline_tag in _TASKS]
+
+
+def _page(query: str, filters: Mapping[str, str]) -> list[ModelInfo]:
+    """As `HfApi.list_models`, which has no timeout."""
+    params = {"search": query, "sort": "downloads", "limit": _CANDIDATES, "expand": _FIELDS, **filters}
+    with hub_answers("a search"):
+        url = f"{constants.ENDPOINT}/api/models"
+        response = get_session().get(url, params=params, headers=build_hf_headers(), timeout=_RESPONSE_SECONDS)
+        if response.status_code in _NO_SEARCH:
+            raise PeerLost(f"{endpoint()} offers no search (HTTP {response.status_code})")
+        hf_raise_for_status(response)
+        return [ModelInfo(**item) for item in response.json()]
+
+
+def _type_problem(model: ModelInfo) -> str:
+    """Why the type in the hub's summary cannot run here. Without one, only a pull or a plan can tell."""
+    architecture, model_type = _text(model.gguf, "architecture"), _text(model.config, "model_type")
+    if architecture:
+        return (
+            ""
+            if architecture in GGUF_ARCHITECTURES
+            else f"GGUF files of the architecture {architecture} are not supported"
+        )
+    return "" if not model_type or is_supported(model_type) else f"the model type {model_type} is not supported"
+
+
+def _text(summary: Any, name: str) -> str:
+    value = summary.get(name) if hasattr(summary, "get") else None
+    return value[:64] if isinstance(value, str) else ""
+
+
+def _match(model: ModelInfo) -> HubMatch | None:
+    """None if the hub's name for it is no model id."""
+    try:
+        model_id = parse_model_id(model.id)
+    except BadInput:
+        return None
+    size, problem = 0, _type_problem(model)
+    try:
+        _, listed = HubRepository(model_id).list_files(ProgressObserver())
+        weights = gguf_files(listed, model_id) or [file for file in listed if is_weights(file.name)]
+        size = sum(file.size_bytes or 0 for file in weights)
+        problem = problem or ("" if weights else "it has no weights in safetensors or GGUF files")
+    except BadInput as error:
+        problem = problem or error.what
+    except MeshinferError:
+        pass  # it is listed without a size
+    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem)
