@@ -76,7 +76,7 @@ def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[
     """By node id, its name and its memory for a model. Without an agent: those of this machine."""
     settings = settings_of(home)
     try:
-        nodes = get(agent_url(api, home), api_key, "/topology")["nodes"]
+        nodes: dict[str, Any] = get(agent_url(api, home), api_key, "/topology")["nodes"]
     except NoAgent:
         if api:
             raise
