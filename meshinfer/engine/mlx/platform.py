@@ -7,6 +7,7 @@
   It stays on if the GPU path is selected (`uses_gpu_path`).
 - CPU: activations are float32. Without the kernels parameters are converted to float32, too: a 4-bit model with
   bfloat16 scales runs 7 times slower there, with float16 scales 40 times.
+- CPU and CUDA: linear attention and Mamba use a fused operation (`engine.mlx.recurrent`).
 - Importing mlx-lm would lower the process's limit of open files permanently (to 4096); this is prevented.
 - Linux: freed arrays go back to the system.
 - mlx-lm imports transformers and huggingface_hub, which no runner needs. Without them a runner starts 1.6 s sooner and takes
@@ -145,6 +146,9 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
         map_large_blocks(128 * 1024)
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
         _import_mlx_lm()
+    from meshinfer.engine.mlx.recurrent import fuse_recurrences  # noqa: PLC0415 - it imports mlx-lm
+
+    fuse_recurrences()
     on_cpu = mx.default_device().type == mx.DeviceType.cpu
     if not uses_gpu_path():
         mx.disable_compile()

@@ -65,6 +65,17 @@ def _errors() -> dict[str, float]:
     compare("attention", mx.fast.scaled_dot_product_attention(q, k, v, scale=0.125), attended)
     x = mx.random.normal((5, 96))
     compare("rms_norm", mx.fast.rms_norm(x, None, 1e-5), x * mx.rsqrt((x * x).mean(axis=-1, keepdims=True) + 1e-5))
+    x, taps = mx.random.normal((1, 9, 70)), mx.random.normal((70, 4, 1))
+    compare(
+        "conv1d", mx.conv1d(x, taps, groups=70), mx.stack([x[:, j : j + 6] * taps[:, j, 0] for j in range(4)]).sum(0)
+    )
+    q, k, v = (mx.random.normal((1, 1, 2, 70)) / 8 for _ in range(3))
+    state, half = mx.random.normal((1, 2, 70, 70)), mx.full((1, 1, 2), 0.5)
+    y, new = mx.fast.gated_delta_update(q, k, v, half, half, state)
+    q, k = q[:, 0, :, None], k[:, 0, :, None]
+    plain = state / 2 + (v[:, 0] - (state / 2 * k).sum(axis=-1))[..., None] / 2 * k
+    compare("gated_delta_update", new, plain)
+    compare("gated_delta_update", y, (plain * q).sum(axis=-1))
     return worst
 
 

@@ -229,6 +229,24 @@ def gate(inputs: Inputs, activations: str) -> Results:
     return results
 
 
+def convolution(inputs: Inputs, weights: str) -> Results:
+    results: Results = {}
+    for channels, taps, tokens in product((1, 37, 1100), (1, 3, 4), (1, 20)):
+        x, w = inputs.normal(2, tokens + taps - 1, channels), inputs.normal(channels, taps, 1, dtype=FLOATS[weights])
+        results[f"{channels} channels, {taps} taps, {tokens} tokens"] = mx.conv1d(x, w, groups=channels)
+    w = inputs.normal(20, 3, 1, dtype=FLOATS[weights])
+    for layout, x in layouts_of(inputs, 9, 20):
+        results[layout] = mx.conv1d(x[None], w, groups=20)
+    x = inputs.normal(2, 9, 20)
+    results["inputs of the same type"] = mx.conv1d(x.astype(w.dtype), w, groups=20)
+    results["reversed taps"] = mx.conv1d(x, w[:, ::-1], groups=20)
+    results["flipped"] = mx.conv_general(x, w, groups=20, flip=True)
+    for option in ("stride", "padding", "dilation"):
+        results[option] = mx.conv1d(x, w, groups=20, **{option: 2})
+    results["two outputs for each channel"] = mx.conv1d(x[..., :10], w, groups=10)
+    return results
+
+
 # --- attention ------------------------------------------------------------------------------------
 
 
@@ -336,6 +354,7 @@ def _cases() -> Iterator[tuple[str, Callable[[Inputs], Results]]]:
             kind = "traditional rope" if traditional else "rope"
             yield f"{kind} of {dtype}", partial(rope, traditional=traditional, activations=dtype)
         yield f"silu(x) * y of {dtype}", partial(gate, activations=dtype)
+        yield f"convolution with {dtype} weights", partial(convolution, weights=dtype)
         for length in QUERIES:
             kind = f"attention over other {dtype} caches, {length} queries"
             yield kind, partial(attention_over_other_caches, keys=dtype, length=length)

@@ -1,0 +1,148 @@
+// MLX's gated delta rule and depthwise convolutions. `engine/mlx/recurrent.py` makes models call the first.
+#include "recurrent.h"
+
+#include "mlx/backend/common/utils.h"
+#include "operation.h"
+#include "threads.h"
+
+namespace {
+
+using namespace kernels;
+using mx::array;
+
+// Calls work(0) ... work(parts - 1). Below some 10 microseconds in all, a second thread costs more than it brings.
+void run(int parts, int64_t multiplications, const std::function<void(int)>& work) {
+  if (multiplications > 65'536) return Threads::shared().run(parts, work);
+  for (int part = 0; part < parts; ++part) work(part);
+}
+
+// Inputs: state, queries, keys, values, decays, then those that exist of: beta, a mask. Outputs: results, the new state.
+class Recurrence : public Operation {
+ public:
+  Recurrence(mx::Stream stream, bool has_beta, bool masked)
+      : Operation(stream, "Recurrence", nullptr), has_beta_(has_beta), masked_(masked) {}
+
+  void eval_cpu(const std::vector<array>& in, std::vector<array>& outputs) override {
+    array &out = outputs[0], &state = outputs[1];
+    out.set_data(mx::allocator::malloc(out.nbytes()));
+    if (!state.data_shared_ptr()) {  // a captured step may have given it the memory of the old state
+      if (mx::is_donatable(in[0], state)) state.copy_shared_buffer(in[0]);
+      else state.set_data(mx::allocator::malloc(state.nbytes()));
+    }
+    mx::cpu::get_command_encoder(stream()).dispatch(task(in, out, state));
+  }
+
+ private:
+  std::function<void()> task(const std::vector<array>& in, array& out, array& state) const {
+    const int batch = out.shape(0), tokens = out.shape(1), heads = out.shape(2), width = out.shape(3);
+    const int key_heads = in[2].shape(2), depth = in[2].shape(3);
+    const bool by_column = in[4].ndim() == 4;
+    std::optional<Rows> betas, mask;
+    if (has_beta_) betas.emplace(in[5]);
+    if (masked_) mask.emplace(in.back());
+    return [=, from = in[0].data<float>(), to = state.data<float>(), queries = Rows(in[1]), keys = Rows(in[2]),
+            values = Rows(in[3]), decays = Rows(in[4]), result = Result(out)] {
+      std::vector<float> wide, spaces[6];
+      float* const y = result.begin(wide);
+      using Pointers = std::vector<const float*>;
+      const Pointers q = queries.read_all(spaces[0]), k = keys.read_all(spaces[1]), v = values.read_all(spaces[2]);
+      const Pointers g = decays.read_all(spaces[3]), beta = betas ? betas->read_all(spaces[4]) : Pointers{};
+      const Pointers is_real = mask ? mask->read_all(spaces[5]) : Pointers{};
+      const int most = StateRows::most_rows(depth), blocks = (width + most - 1) / most;
+      run(batch * heads * blocks, (int64_t)batch * tokens * heads * width * depth, [&](int part) {
+        const int sequence = part / blocks / heads, head = part / blocks % heads, first = part % blocks * most;
+        const int rows = std::min(most, width - first);
+        const int64_t start = ((int64_t)(part / blocks) * width + first) * depth;
+        StateRows state(from + start, to + start, rows, depth);
+        for (int t = 0; t < tokens; ++t) {
+          const int64_t token = (int64_t)sequence * tokens + t, own = token * heads + head;
+          const int64_t shared = token * key_heads + head / (heads / key_heads);
+          float* const results = y + own * width + first;
+          if (mask && !is_real[sequence][t]) std::fill_n(results, rows, 0.0f);
+          else state.advance(q[shared], k[shared], v[own] + first, by_column ? g[own] : g[token] + head, by_column,
+                             betas ? beta[token] + head : nullptr, results);
+        }
+        state.finish();
+      });
+      result.end(y);
+    };
+  }
+
+  bool has_beta_, masked_;
+};
+
+array depthwise(const array& x, const array& weights, int dilation, mx::Stream s) {
+  const int batch = x.shape(0), length = x.shape(1), channels = x.shape(2), taps = weights.shape(1);
+  const int tokens = length - (taps - 1) * dilation;
+  const mx::Dtype type = mx::promote_types(x.dtype(), weights.dtype());
+  return Operation::make("Depthwise", s, {batch, tokens, channels}, type, {x, in_order(weights, s)}, [=](const auto& in, array& out) {
+    return [=, x = Rows(in[0]), stored = in[1].template data<char>(), format = format_of(in[1]), result = Result(out)] {
+      constexpr int BLOCK = 1024;  // channels: a page of each row
+      std::vector<float> space, wide;
+      float* const to = result.begin(wide);
+      const auto rows = x.read_all(space);
+      const int blocks = (channels + BLOCK - 1) / BLOCK;
+      run(batch * blocks, (int64_t)batch * tokens * channels * taps, [&](int part) {
+        const int64_t sequence = part / blocks;
+        const int first = part % blocks * BLOCK, count = std::min(BLOCK, channels - first);
+        std::vector<float> own((size_t)count * taps);
+        widen(format, stored + (int64_t)first * taps * bytes(format), own.data(), own.size());
+        convolve(&rows[sequence * length], tokens, first, count, own.data(), taps, dilation, to + sequence * tokens * channels,
+                 channels);
+      });
+      result.end(to);
+    };
+  });
+}
+
+// MLX leaves out trailing arguments that have their usual value.
+bool is_all(const std::vector<int>& numbers, int usual) {
+  return numbers.empty() || numbers == std::vector{usual};
+}
+
+}  // namespace
+
+namespace mlx::core {
+
+array conv_general(array x, array weights, std::vector<int> stride, std::vector<int> before, std::vector<int> after,
+                   std::vector<int> dilation, std::vector<int> input_dilation, int groups, bool flip, StreamOrDevice device) {
+  const Stream s = to_stream(device);
+  const int apart = dilation.empty() ? 1 : dilation[0];
+  if (is_ours(x, s) && is_ours(weights, s) && x.ndim() == 3 && weights.ndim() == 3 && groups == x.shape(2) &&
+      groups == weights.shape(0) && weights.shape(2) == 1 && is_all(stride, 1) && is_all(before, 0) && is_all(after, 0) &&
+      is_all(input_dilation, 1) && is_all(dilation, apart) && apart > 0 && !flip &&
+      x.shape(1) > (int64_t)(weights.shape(1) - 1) * apart)
+    return depthwise(x, weights, apart, s);
+  using Numbers = std::vector<int>;
+  using Convolution = array (*)(array, array, Numbers, Numbers, Numbers, Numbers, Numbers, int, bool, StreamOrDevice);
+  static const auto mlx = original((Convolution)&conv_general);
+  return mlx(x, weights, stride, before, after, dilation, input_dilation, groups, flip, s);
+}
+
+// Beyond MLX's function: `decays` may have one number for each column of the state, and an empty `beta` selects Mamba's
+// update. Results of padding are zero.
+std::vector<array> fast::gated_delta_update(const array& q, const array& k, const array& v, const array& decays,
+                                            const array& beta, const std::optional<array>& initial,
+                                            const std::optional<array>& mask, StreamOrDevice device) {
+  const Stream s = to_stream(device);
+  if (s.device != Device::cpu) {
+    static const auto mlx = original(&fast::gated_delta_update);
+    return mlx(q, k, v, decays, beta, initial, mask, s);
+  }
+  if (q.ndim() != 4 || v.ndim() != 4 || q.shape() != k.shape() || !q.size() || !v.size() || q.shape(0) != v.shape(0) ||
+      q.shape(1) != v.shape(1) || v.shape(2) % q.shape(2))
+    throw std::invalid_argument("[gated_delta_update] the shapes of queries, keys and values do not fit together");
+  const int batch = v.shape(0), tokens = v.shape(1), heads = v.shape(2), depth = k.shape(3);
+  const auto floats = [&](const array& a, const Shape& shape) { return broadcast_to(is_float(a) ? a : astype(a, float32, s), shape, s); };
+  const Shape of_state{batch, heads, v.shape(3), depth}, of_gates{batch, tokens, heads};
+  std::vector<array> in{
+      in_order(initial ? broadcast_to(astype(*initial, float32, s), of_state, s) : zeros(of_state, float32, s), s),
+      floats(q, q.shape()), floats(k, k.shape()), floats(v, v.shape()),
+      floats(decays, decays.ndim() == 4 ? Shape{batch, tokens, heads, depth} : of_gates)};
+  if (beta.size()) in.push_back(floats(beta, of_gates));
+  if (mask) in.push_back(floats(*mask, {batch, tokens}));
+  const auto primitive = std::make_shared<Recurrence>(s, beta.size() > 0, mask.has_value());
+  return array::make_arrays({v.shape(), of_state}, {in[1].dtype(), float32}, primitive, in);
+}
+
+}  // namespace mlx::core

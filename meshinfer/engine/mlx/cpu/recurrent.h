@@ -1,0 +1,147 @@
+// Layers with a state of fixed size: the gated delta rule, Mamba's scan, short convolutions.
+//
+// A prompt takes the same arithmetic as decode steps, token by token, so results do not depend on how a sequence is cut
+// into steps. The chunked matrix form would round differently, and has no fewer multiplications.
+#pragma once
+#include <vector>
+
+#include "vectors.h"
+
+namespace kernels {
+
+// Some rows of one head's state S, with `depth` columns. For each token:
+//
+//   S = S * decay                 by column
+//   u = beta * (v - S k)          the delta rule; Mamba has u = v
+//   S = S + u k^T
+//   y = S q
+class StateRows {
+ public:
+  // How many rows stay in the first-level cache while the tokens pass.
+  static int most_rows(int depth) { return std::max(4, 4096 / depth / 4 * 4); }
+
+  // The first token reads the state at `from`. `to` receives the new one, and may be the same.
+  StateRows(const float* from, float* to, int rows, int depth) : from_(from), to_(to), rows_(rows), depth_(depth) {
+    static thread_local std::vector<float> space;
+    space.resize(3 * depth + 2 * (rows + 3));
+    decay_ = space.data(), key_ = decay_ + depth, query_ = key_ + depth;
+    recalled_ = query_ + depth, read_ = recalled_ + rows + 3;
+  }
+
+  // `decay`: one number, or one for each column. `beta`: null without the delta rule.
+  void advance(const float* q, const float* k, const float* v, const float* decay, bool by_column, const float* beta, float* y) {
+    const int n = depth_;
+    if (by_column) for (int i = 0; i < n; ++i) decay_[i] = flushed(decay[i]);
+    else std::fill_n(decay_, n, flushed(*decay));
+    for (int i = 0; i < n; ++i) key_[i] = decay_[i] * k[i], query_[i] = decay_[i] * q[i];
+    // Both products use the old state, so one pass reads it: y = (S * decay) q + u (k . q).
+    if (beta) project<true>();
+    else project<false>();
+    const float overlap = dot(k, q);
+    float* const u = recalled_;
+    for (int r = 0; r < rows_; ++r) {
+      u[r] = beta ? *beta * (v[r] - recalled_[r]) : v[r];
+      y[r] = read_[r] + u[r] * overlap;
+    }
+    int r = 0;
+    for (; r + 4 <= rows_; r += 4) update<4>(r, k, u + r);
+    for (; r < rows_; ++r) update<1>(r, k, u + r);
+    from_ = to_;
+  }
+
+  // After the last token: all may have been padding.
+  void finish() const {
+    if (from_ != to_) std::copy_n(from_, rows_ * depth_, to_);
+  }
+
+ private:
+  // Products with a smaller decay could be subnormal, which takes Intel's processors a hundred cycles each.
+  static float flushed(float decay) { return decay < 1e-20f ? 0 : decay; }
+
+  float dot(const float* a, const float* b) const {
+    Floats lanes{};
+    int i = 0;
+    for (; i + W <= depth_; i += W) lanes += load(a + i) * load(b + i);
+    float total = sum(lanes);
+    for (; i < depth_; ++i) total += a[i] * b[i];
+    return total;
+  }
+
+  template <bool WITH_KEY>
+  void project() {
+    const int n = depth_;
+    for (int r = 0; r < rows_; r += 4) {
+      const float* row[4];
+      for (int j = 0; j < 4; ++j) row[j] = from_ + std::min(r + j, rows_ - 1) * n;
+      Floats by_key[4] = {}, by_query[4] = {};
+      int i = 0;
+      for (; i + W <= n; i += W) {
+        const Floats key = load(key_ + i), query = load(query_ + i);
+#pragma GCC unroll 4
+        for (int j = 0; j < 4; ++j) {
+          Floats s = load(row[j] + i);
+          KEEP_IN_REGISTER(s);
+          by_query[j] += s * query;
+          if constexpr (WITH_KEY) by_key[j] += s * key;
+        }
+      }
+      Four recalled = sums(by_key[0], by_key[1], by_key[2], by_key[3]);
+      Four read = sums(by_query[0], by_query[1], by_query[2], by_query[3]);
+      for (; i < n; ++i) {
+        const Four s{row[0][i], row[1][i], row[2][i], row[3][i]};
+        recalled += s * key_[i], read += s * query_[i];
+      }
+      std::memcpy(recalled_ + r, &recalled, sizeof recalled), std::memcpy(read_ + r, &read, sizeof read);
+    }
+  }
+
+  template <int ROWS>
+  void update(int first, const float* k, const float* u) {
+    const int n = depth_;
+    const float *from = from_ + first * n, *decays = decay_;
+    float* const to = to_ + first * n;
+    Floats factor[ROWS];
+    for (int j = 0; j < ROWS; ++j) factor[j] = all(u[j]);
+    int i = 0;
+    for (; i + W <= n; i += W) {
+      const Floats key = load(k + i), decay = load(decays + i);
+#pragma GCC unroll 4
+      for (int j = 0; j < ROWS; ++j) store(to + j * n + i, load(from + j * n + i) * decay + factor[j] * key);
+    }
+    for (; i < n; ++i)
+      for (int j = 0; j < ROWS; ++j) to[j * n + i] = from[j * n + i] * decays[i] + u[j] * k[i];
+  }
+
+  const float* from_;
+  float* to_;
+  int rows_, depth_;
+  float *decay_, *key_, *query_;  // of the token; key and query are multiplied by the decay
+  float *recalled_, *read_;       // the state times those two
+};
+
+// A depthwise convolution of channels [first, first + count): out[t][c] is the sum of x[t + j * dilation][c] * weights[c][j].
+// `weights` begins at channel `first`. Rows of `out` are `pitch` apart.
+inline void convolve(const float* const* x, int tokens, int first, int count, const float* weights, int taps, int dilation,
+                     float* out, int64_t pitch) {
+  static thread_local std::vector<float> space;
+  space.resize((size_t)taps * count);
+  float* const by_tap = space.data();
+  for (int j = 0; j < taps; ++j)
+    for (int c = 0; c < count; ++c) by_tap[j * count + c] = weights[c * taps + j];
+  for (int t = 0; t < tokens; ++t) {
+    float* const to = out + t * pitch + first;
+    int c = 0;
+    for (; c + W <= count; c += W) {
+      Floats total{};
+      for (int j = 0; j < taps; ++j) total += load(x[t + j * dilation] + first + c) * load(by_tap + j * count + c);
+      store(to + c, total);
+    }
+    for (; c < count; ++c) {
+      float total = 0;
+      for (int j = 0; j < taps; ++j) total += x[t + j * dilation][first + c] * by_tap[j * count + c];
+      to[c] = total;
+    }
+  }
+}
+
+}  // namespace kernels

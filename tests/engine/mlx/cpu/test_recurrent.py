@@ -1,0 +1,182 @@
+"""The fused recurrences compute what mlx-lm's own code computes, however a sequence is cut into steps."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from itertools import pairwise, product
+from typing import Any
+
+import mlx.core as mx
+import pytest
+from mlx_lm.models import gated_delta, ssm
+
+from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph
+from meshinfer.engine.mlx.cpu.library import thread_count
+from meshinfer.engine.mlx.platform import prepare_process
+from tests.engine.mlx.cpu.operations_kit import FLOATS, Inputs
+
+LIBRARY = prepare_process().kernels.path
+pytestmark = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)
+
+SHAPES = [(1, 1, 8, 1), (2, 4, 128, 128), (3, 3, 21, 37), (1, 2, 192, 70)]
+"""Key heads, value heads, and the widths of keys and values."""
+TOKENS = 9
+Recurrence = Callable[..., tuple[mx.array, mx.array]]
+
+
+def delta_rule(shape: tuple[int, ...], *, by_column: bool = False, dtype: mx.Dtype = mx.float32) -> Recurrence:
+    """A function of a range of tokens, a state and a mask, over fixed inputs of two sequences."""
+    inputs, (key_heads, heads, depth, width) = Inputs(f"delta rule {shape}"), shape
+    q, k = (inputs.normal(2, TOKENS, key_heads, depth, dtype=dtype) * depth**-0.5 for _ in range(2))
+    v = inputs.normal(2, TOKENS, heads, 2 * width, dtype=dtype)[..., width:]
+    g = mx.sigmoid(3 * inputs.normal(2, TOKENS, heads, *([depth] if by_column else [])))
+    beta = mx.sigmoid(inputs.normal(2, TOKENS, heads, dtype=dtype))
+
+    def run(tokens: slice, state: mx.array | None, mask: mx.array | None = None, *, own: bool = False) -> Any:
+        function: Any = gated_delta.gated_delta_ops
+        return (function.args[0] if own else function)(*(a[:, tokens] for a in (q, k, v, g, beta)), state, mask)
+
+    return run
+
+
+def mamba(shape: tuple[int, ...], *, lengths: mx.array | None = None, dtype: mx.Dtype = mx.float32) -> Recurrence:
+    """The same for Mamba's scan."""
+    inputs, (groups, heads, depth, width) = Inputs(f"mamba {shape}"), shape
+    b, c = (inputs.normal(2, TOKENS, groups, depth, dtype=dtype) * depth**-0.5 for _ in range(2))
+    x, dt = inputs.normal(2, TOKENS, heads, width, dtype=dtype), inputs.normal(2, TOKENS, heads, dtype=dtype)
+    a_log, d, bias = inputs.normal(heads), inputs.normal(heads, dtype=dtype), inputs.normal(heads)
+
+    def run(tokens: slice, state: mx.array | None, mask: mx.array | None = None, *, own: bool = False) -> Any:
+        function: Any = ssm.ssm_attn
+        arguments = (x[:, tokens], a_log, b[:, tokens], c[:, tokens], d, dt[:, tokens], bias, state, (0.1, 1.5))
+        return (function.args[0] if own else function)(*arguments, mask=mask, lengths=lengths)
+
+    return run
+
+
+KINDS: dict[str, Callable[..., Recurrence]] = {
+    "delta rule": delta_rule,
+    "delta rule with a gate per channel": lambda shape, **options: delta_rule(shape, by_column=True, **options),
+    "mamba": mamba,
+}
+
+
+def state_of(shape: tuple[int, ...]) -> mx.array:
+    return Inputs("state").normal(2, shape[1], shape[3], shape[2])
+
+
+def assert_close(ours: mx.array, own: mx.array, tolerance: float = 1e-5) -> None:
+    assert (ours.shape, ours.dtype) == (own.shape, own.dtype)
+    assert mx.abs(ours - own).max().item() <= tolerance * mx.abs(own).max().item()
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_recurrence_gives_what_mlx_lm_gives(kind: str, dtype: str) -> None:
+    for shape, tokens, is_first in product(SHAPES, (slice(1), slice(None)), (True, False)):
+        run, state = KINDS[kind](shape, dtype=FLOATS[dtype]), None if is_first else state_of(shape)
+        for ours, own in zip(run(tokens, state), run(tokens, state, own=True), strict=True):
+            assert_close(ours, own, 1e-5 if dtype == "float32" else 5e-2)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_padding_changes_neither_the_state_nor_other_tokens(kind: str) -> None:
+    run, state = KINDS[kind](SHAPES[2]), state_of(SHAPES[2])
+    for first, end in ((4, TOKENS), (0, 5), (0, 0)):
+        mask = mx.array([[True] * TOKENS, [first <= t < end for t in range(TOKENS)]])
+        y, after = run(slice(None), state, mask)
+        assert mx.array_equal(after[0], run(slice(None), state)[1][0]).item()
+        if first == end:
+            assert mx.array_equal(after[1], state[1]).item()
+            continue
+        expected_y, expected = run(slice(first, end), state, own=True)
+        assert_close(y[1, first:end], expected_y[1])
+        assert_close(after[1], expected[1])
+
+
+def test_mamba_stops_at_the_length_of_each_sequence() -> None:
+    state = state_of(SHAPES[2])
+    _, after = mamba(SHAPES[2], lengths=mx.array([TOKENS, 4]))(slice(None), state)
+    assert_close(after[0], mamba(SHAPES[2])(slice(None), state, own=True)[1][0])
+    assert_close(after[1], mamba(SHAPES[2])(slice(4), state, own=True)[1][1])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("shape", SHAPES[1:3], ids=str)
+def test_results_depend_neither_on_steps_nor_on_threads(kind: str, shape: tuple[int, ...]) -> None:
+    """Bit for bit."""
+    run, library = KINDS[kind](shape), ctypes.CDLL(str(LIBRARY))
+    whole = run(slice(None), None)
+    mx.eval(whole)
+    try:
+        for threads, cuts in ((1, range(TOKENS + 1)), (3, (0, 1, 6, TOKENS))):
+            library.meshinfer_use_threads(threads)
+            state, parts = None, list[mx.array]()
+            for first, end in pairwise(cuts):
+                y, state = run(slice(first, end), state)
+                mx.eval(y, state)
+                parts.append(y)
+            assert state is not None
+            assert mx.array_equal(mx.concatenate(parts, axis=1), whole[0]).item()
+            assert mx.array_equal(state, whole[1]).item()
+    finally:
+        library.meshinfer_use_threads(thread_count())
+
+
+def test_a_state_that_has_another_owner_is_not_overwritten() -> None:
+    """The prefix cache keeps such states."""
+    kept = state_of(SHAPES[1])
+    mx.eval(delta_rule(SHAPES[1])(slice(None), kept))
+    assert mx.array_equal(kept, state_of(SHAPES[1])).item()
+
+
+def test_a_captured_recurrence_reads_new_inputs() -> None:
+    inputs = Inputs("captured")
+    x, taps, gate = inputs.normal(1, 4, 32), inputs.normal(32, 4, 1), inputs.normal(1, 1, 2)
+    state = inputs.normal(1, 2, 16, 16)
+
+    def step() -> list[mx.array]:
+        q = mx.conv1d(x, taps, groups=32).reshape(1, 1, 2, 16)
+        return mx.fast.gated_delta_update(q, q, q, mx.sigmoid(gate), mx.sigmoid(gate), state)
+
+    graph = CapturedGraph(step)
+    memoryview(x)[0, 2, 5] = memoryview(state)[0, 1, 2, 3] = 7.0  # pyright: ignore[reportArgumentType, reportCallIssue]
+    graph.run()
+    assert all(mx.array_equal(*pair).item() for pair in zip(graph.outputs, step(), strict=True))
+
+
+def test_shapes_that_do_not_fit_are_refused() -> None:
+    q, gate = mx.ones((1, 3, 2, 8)), mx.ones((1, 3, 2))
+    for v, state in ((mx.ones((1, 4, 2, 8)), None), (mx.ones((1, 3, 3, 8)), None), (q, mx.ones((1, 2, 8, 9)))):
+        with pytest.raises(ValueError, match=r"[sS]hapes"):
+            mx.fast.gated_delta_update(q, q, v, gate, gate, state)
+
+
+ON_CUDA = """
+from functools import partial
+import mlx.core as mx
+from mlx_lm.models import gated_delta
+from meshinfer.engine.mlx.recurrent import fuse_recurrences
+from tests.engine.mlx.cpu.test_recurrent import FLOATS, SHAPES, assert_close, delta_rule, state_of
+
+mx.cuda.is_available = lambda: True
+fuse_recurrences()
+mask = mx.arange(9) >= mx.array([[0], [4]])
+for shape in SHAPES:
+    for options, padding in (({}, None), ({"dtype": mx.bfloat16}, None), ({"by_column": True}, None), ({}, mask)):
+        run = partial(delta_rule(shape, **options), slice(None), state_of(shape), padding)
+        for ours, own in zip(run(), run(own=True), strict=True):
+            assert_close(ours, own, 5e-2 if "dtype" in options else 1e-5)
+"""
+
+
+@pytest.mark.slow
+def test_the_route_for_cuda_gives_what_mlx_lm_gives() -> None:
+    """Without our kernels, MLX computes its operation in elementary steps."""
+    subprocess.run(
+        [sys.executable, "-c", ON_CUDA], env=os.environ | {"MESHINFER_KERNELS": "off"}, timeout=280, check=True
+    )
