@@ -3,14 +3,14 @@
 Building and scheduling the graph takes a third of a small model's step, on one thread. Consecutive decode steps of a batch
 differ only in their inputs and their position, so one is captured with these as arrays, and runs again for the next ones:
 
-    step on a batch:   1st     2nd        3rd …        caches are full or change
+    step on a batch:   1st     2nd        3rd …        caches are full, change or are shared
     how it runs:       usual   captured   run again    as the 1st
 
-A captured step writes into the memory of the caches. The usual step before it makes that safe: MLX copies caches that
-share their memory with others.
+A captured step writes into the memory of the caches (`captured_caches`). So it runs again only while nothing else holds one
+of their arrays; a usual step leaves such an array as it is.
 
-The results have the same bits as those of usual steps. Models with other caches than plain keys and values, or with their
-own attention, always take usual steps. Captured and usual steps run the same all-reduces, so each tensor rank chooses for itself.
+The results have the same bits as those of usual steps. Models with their own attention, such as latent attention, always take
+usual steps. Captured and usual steps run the same all-reduces, so each tensor rank chooses for itself.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from typing import Any
 
 import mlx.core as mx
 import numpy as np
-from mlx_lm.models.cache import BatchKVCache
 
+from meshinfer.engine.mlx.captured_caches import CapturedCaches
 from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures
 from meshinfer.engine.mlx.stage import Cache, Stage
 
@@ -39,8 +39,9 @@ class CapturedSteps:
         self._stage, self._has_results = stage, has_results
         self._steps: dict[int, _CapturedStep | None] = {}
         """None: the latest step of this batch was a usual one."""
-        # A repository's own code may take the capacity of a cache for its length. mlx-lm's models are tested.
-        self._is_enabled = has_captures() and type(stage.model).__module__.startswith("mlx_lm.models.")
+        # A repository's own code may take the capacity of a cache for its length. Of mlx-lm's models, only afm7 does.
+        package, _, name = type(stage.model).__module__.rpartition(".")
+        self._is_enabled = has_captures() and package == "mlx_lm.models" and name != "afm7"
         self._refused: set[int] = set()
         """Numbers of rows whose steps cannot be captured. A model may use other operations for larger batches."""
 
@@ -62,17 +63,17 @@ class CapturedSteps:
         if not self.can_capture(rows):
             return None
         step = self._steps.get(batch)
-        if batch not in self._steps or (step and step.is_full):
+        if batch not in self._steps or (step and not step.can_run):
             self._steps[batch] = None
             return None
         if step:
             step.run(tokens, carried)
         else:
             try:
-                caches = _plain_caches(cache)
-                if not _free_tokens(caches):
+                caches = CapturedCaches(cache)
+                if caches.is_full:
                     return None
-                step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, cache, self._has_results)
+                step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, caches, self._has_results)
             except CannotCapture as reason:
                 log.debug("decode steps of %d rows are not captured: %s", rows, reason)
                 self._refused.add(rows)
@@ -92,96 +93,50 @@ class _CapturedStep:
     """Runs a decode step and captures it."""
 
     def __init__(
-        self, stage: Stage, tokens: mx.array, carried: Sequence[mx.array], cache: Cache, has_results: bool
+        self, stage: Stage, tokens: mx.array, carried: Sequence[mx.array], caches: CapturedCaches, has_results: bool
     ) -> None:
         self._has_logits = stage.is_last and has_results
-        self._caches = _plain_caches(cache)
-        self._free = _free_tokens(self._caches)
-        first = self._caches[0]
-        given = [mx.array(_numbers(array)) for array in (mx.array([first.size()]), first.offset, tokens, *carried)]
-        self._index, self._offset, *self._inputs = (np.asarray(array) for array in given)
+        self._caches = caches
+        caches.unshare()
+        given = [mx.array(_numbers(array)) for array in (tokens, *carried)]
+        self._inputs = [np.asarray(array) for array in given]
+        results: list[mx.array] = []
 
         def build() -> list[mx.array]:
             # Lazy copies, so that the capture notices a model that decides by their content.
-            index, offset, ids, *activations = (array * 1 for array in given)
-            stand_ins = {id(own): _CacheStandIn(own, index, offset) for own in self._caches}
-            outputs: Any = stage(ids, activations, [stand_ins[id(own)] for own in cache])
-            if any(len(stand_in.written) != 2 for stand_in in stand_ins.values()):
-                raise CannotCapture("it does not write each cache once")
-            written = [array for stand_in in stand_ins.values() for array in stand_in.written]
-            if not has_results:
-                return written
-            results = [outputs[:, -1, :]] if stage.is_last else outputs
+            ids, *activations = (array * 1 for array in given)
+            outputs: Any = stage(ids, activations, caches.stand_ins())
+            if has_results:
+                results.extend([outputs[:, -1, :]] if stage.is_last else outputs)
             if any(result.dtype == mx.bfloat16 for result in results):
                 raise CannotCapture("it computes in bfloat16")
-            return [*results, *written]
+            return [*results, *caches.finish()]
 
         try:
             self._graph = CapturedGraph(build)
         except AttributeError as error:
             raise CannotCapture(f"it needs more of a cache: {error}") from error
-        self._results = [np.asarray(array) for array in self._graph.outputs[: -2 * len(self._caches)]]
-        self._advance()
+        self._results = [np.asarray(array) for array in results]
+        self._holders = self._count_holders()
+        caches.advance()
 
     @property
-    def is_full(self) -> bool:
-        return not self._free
+    def can_run(self) -> bool:
+        return not self._caches.is_full and self._count_holders() == self._holders
+
+    def _count_holders(self) -> tuple[int, int]:
+        return self._graph.count_holders(), self._caches.count_references()
 
     def run(self, tokens: mx.array, carried: Sequence[mx.array]) -> None:
         for memory, array in zip(self._inputs, (tokens, *carried), strict=True):
             memory[...] = _numbers(array)
         self._graph.run()
-        self._advance()
+        self._caches.advance()
 
     def results(self) -> Any:
         """Copies, because a channel may still be sending them during the next step."""
         copies = tuple(mx.array(result) for result in self._results)
         return copies[0] if self._has_logits else copies
-
-    def _advance(self) -> None:
-        self._free -= 1
-        self._index += 1
-        self._offset += 1
-        offset = mx.array(self._offset)
-        for own in self._caches:
-            own.offset = offset
-            own._idx += 1  # noqa: SLF001 - mlx-lm has no method that only advances
-
-
-class _CacheStandIn:
-    """A `BatchKVCache` as a model sees it in a captured step: its arrays keep their shapes, and its length is an array."""
-
-    def __init__(self, cache: Any, index: mx.array, offset: mx.array) -> None:
-        self._cache, self._index = cache, index
-        self.offset = offset
-        self.written: list[mx.array] = []
-
-    def make_mask(self, _length: int, return_array: bool = False, window_size: int | None = None) -> mx.array:  # noqa: ARG002
-        if window_size is not None:
-            raise CannotCapture("it has a sliding window")
-        positions = mx.arange(self._cache.keys.shape[2])
-        return (positions <= self._index) & (positions >= self._cache.left_padding[:, None, None, None])
-
-    def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[mx.array, mx.array]:
-        keys = mx.slice_update(self._cache.keys, keys, self._index, axes=(2,))
-        values = mx.slice_update(self._cache.values, values, self._index, axes=(2,))
-        self.written += keys, values
-        self.offset = self.offset + 1
-        return keys, values
-
-
-def _plain_caches(cache: Cache) -> list[Any]:
-    """The distinct caches of a stage, which must all have the same length and capacity."""
-    caches = list({id(own): own for own in cache}.values())
-    if any(type(own) is not BatchKVCache or own.empty() for own in caches):
-        raise CannotCapture("its caches are not plain keys and values")
-    if len({(own.size(), own.keys.shape[2]) for own in caches}) != 1:
-        raise CannotCapture("its caches differ in length")
-    return caches
-
-
-def _free_tokens(caches: Sequence[Any]) -> int:
-    return caches[0].keys.shape[2] - caches[0].size()
 
 
 def _numbers(array: mx.array) -> Any:

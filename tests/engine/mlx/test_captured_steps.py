@@ -8,11 +8,11 @@ import importlib
 import mlx.core as mx
 import numpy as np
 import pytest
-from mlx_lm.models.cache import BatchKVCache
+from mlx_lm.models.cache import BatchKVCache, BatchRotatingKVCache
 
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
-from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call
+from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures, host_call, write_back
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
@@ -75,9 +75,69 @@ def test_full_caches_grow_in_a_usual_step(monkeypatch, growth, expected):
     assert compare(Stage(make_model("llama"), 0, 5), lengths=[4]) == expected
 
 
-@pytest.mark.parametrize("name", ["llama-sliding", "mamba2", "deepseek_v3"])
-def test_other_caches_and_own_attention_take_usual_steps(name):
-    assert not any(compare(Stage(make_model(name), 0, 5)))
+OTHER_CACHES = [
+    "llama-sliding", "gemma3_text", "gemma3n", "gemma4_text", "gpt_oss", "lfm2", "qwen3_next", "nemotron_h", "mamba2",
+    "falcon_h1", "recurrent_gemma", "rwkv7",
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("name", OTHER_CACHES)
+@pytest.mark.parametrize("lengths", [[2], [1, 3], [2, 9]], ids=["alone", "padded", "padded beyond the window"])
+def test_windows_and_states_are_captured(name, lengths):
+    model = make_model(name)
+    assert compare(Stage(model, 0, len(model.layers)), lengths, steps=12) == [False] + [True] * 11
+
+
+@pytest.mark.parametrize("name", ["gemma3_text", "lfm2", "qwen3_next", "nemotron_h", "falcon_h1"])
+@pytest.mark.parametrize("layer", range(3))
+def test_shadows_are_captured(name, layer):
+    assert compare(Stage(make_model(name), layer, layer + 1)) == [False] + [True] * 5
+
+
+def test_a_window_grows_in_usual_steps_until_it_wraps(monkeypatch):
+    monkeypatch.setattr(BatchRotatingKVCache, "step", 3)
+    assert compare(Stage(make_model("gemma3_text"), 0, 7), [1], steps=9) == [False, True, True, False] + [True] * 5
+
+
+def test_latent_attention_takes_usual_steps():
+    assert not any(compare(Stage(make_model("deepseek_v3"), 0, 5)))
+
+
+@pytest.mark.parametrize("after", [1, 3], ids=["before the capture", "between runs"])
+@pytest.mark.parametrize(
+    ("name", "take"),
+    [
+        ("qwen3_next", lambda cache: cache[0][1]),
+        ("qwen3_next", lambda cache: copy.copy(cache[0][1])),
+        ("qwen3_next", lambda cache: cache[0][0][:1]),
+        ("gemma3_text", lambda cache: copy.copy(cache[0].keys)),
+        ("gemma3_text", lambda cache: cache[0].values[:1]),
+    ],
+)
+def test_arrays_that_others_hold_are_unchanged(name, take, after):
+    stage = Stage(make_model(name), 0, 5)
+    cache, captured = batch_after_prompts(stage, [9, 7]), CapturedSteps(stage)
+
+    def decode() -> bool:
+        step = inputs(stage, 2, 1)
+        is_captured = captured.run(1, *step, cache) is not None
+        if not is_captured:
+            usual_step(stage, *step, cache)
+        return is_captured
+
+    for _ in range(after):
+        decode()
+    held = take(cache)
+    before = np.array(held)
+    assert [decode() for _ in range(3)][-1]
+    np.testing.assert_array_equal(held, before)
+
+
+def test_a_large_state_that_would_be_copied_is_refused():
+    state = mx.array(np.ones((1, 2**17), np.float32))
+    with pytest.raises(CannotCapture, match="large state"):
+        CapturedGraph(lambda: write_back(state, state * 2) or [])
+    assert state.max().item() == 1
 
 
 def test_a_cache_that_shares_memory_with_the_batch_is_unchanged():
@@ -102,10 +162,10 @@ def test_seats_run_captured_steps(monkeypatch):
     assert runs
 
 
-@pytest.mark.parametrize("name", ["llama", "qwen3_moe"])
+@pytest.mark.parametrize("name", ["llama", "qwen3_moe", "gpt_oss", "qwen3_5"])
 @pytest.mark.parametrize("capturing", [{0}, {1}, {0, 1}], ids=str)
 def test_any_tensor_rank_can_capture(tmp_path, name, capturing):
-    write_weights(tmp_path, name)
+    write_weights(tmp_path, name, vocab_size=96)
     assert logits_of_group(tmp_path, capturing) == (logits_of_group(tmp_path, ())[0], 3 * len(capturing))
 
 
@@ -215,7 +275,7 @@ def test_every_model_type_has_the_same_bits(tmp_path, variant):
         # mlx-lm sorts the experts of 32 rows.
         if stage.structure.batches and any(compare(stage, [5])) and any(compare(stage, [1, 2, 3, 7] * 8)):
             captured.add(name)
-    assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral"}
+    assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral", "qwen3_5", "qwen3_5_moe", "gpt_oss", "lfm2"}
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@
 #include "capture.h"
 
 #include <string_view>
+#include <unordered_map>
 #include <unordered_set>
 #include <utility>
 
@@ -18,13 +19,13 @@ using mx::array;
 // MLX's primitives that tests/engine/mlx/test_captured_steps.py has run again. Others, such as random numbers, may be wrong.
 const std::unordered_set<std::string_view> REPEATABLE = {
     "Abs", "Add", "Arange", "ArgPartition", "ArgReduce", "ArgSort", "AsType", "BitwiseAnd", "Broadcast", "Concatenate",
-    "Contiguous", "Divide", "Erf", "ExpandDims", "Expm1", "Flatten", "Floor", "FloorDivide", "Gather", "GatherAxis",
-    "GatherQMM", "Greater", "GreaterEqual", "LeftShift", "LessEqual", "Log", "LogAddExp", "Matmul", "Max", "Maximum",
-    "Minimum", "Multiply", "Negative", "Power", "QuantizedMatmul", "Reshape", "RightShift", "Rsqrt", "ScatterAxis",
-    "Select", "Sigmoid", "Slice", "Softmax", "Split", "Square", "Squeeze", "StopGradient", "Subtract", "Sum", "Tanh",
-    "Transpose", "Unflatten", "View int8"};
+    "Contiguous", "Convolution", "CumSum", "Divide", "Erf", "Exp", "ExpandDims", "Expm1", "Flatten", "Floor", "FloorDivide",
+    "Full", "Gather", "GatherAxis", "GatherQMM", "Greater", "GreaterEqual", "LeftShift", "Less", "LessEqual", "Log", "LogAddExp",
+    "Matmul", "Max", "Maximum", "Minimum", "Multiply", "Negative", "Power", "QuantizedMatmul", "Reshape", "RightShift",
+    "Rsqrt", "Sqrt", "ScatterAxis", "Select", "Sigmoid", "Slice", "SliceUpdate", "Softmax", "Split", "Square", "Squeeze",
+    "StopGradient", "Subtract", "Sum", "Tanh", "Transpose", "Unflatten", "View int8"};
 
-// Writes one token into a cache [rows, heads, capacity, width], in place. Inputs: cache, token, index.
+// Writes one token into a cache [rows, heads, capacity, width], in place. Inputs: cache, token of the same type, index.
 class WriteToken : public mx::UnaryPrimitive {
  public:
   using mx::UnaryPrimitive::UnaryPrimitive;
@@ -32,12 +33,11 @@ class WriteToken : public mx::UnaryPrimitive {
   void eval_cpu(const std::vector<array>& in, array& out) override {
     out.copy_shared_buffer(in[0]);
     mx::cpu::get_command_encoder(stream()).dispatch(
-        [cache = out.data<float>(), capacity = out.shape(2), token = Rows(in[1]), index = in[2].data<int>()] {
-          if (*index < 0 || *index >= capacity) throw std::out_of_range("the token is outside its cache");
-          for (int64_t head = 0; head < token.count; ++head) {
-            float* const to = cache + (head * capacity + *index) * token.length;
-            if (const float* from = token.read(head, to); from != to) std::copy_n(from, token.length, to);
-          }
+        [cache = out.data<char>(), capacity = out.shape(2), token = in[1].data<char>(), heads = out.shape(0) * out.shape(1),
+         bytes = out.shape(3) * out.itemsize(), last = in[2].data<int>(), slot = in[2].data<int>() + in[2].size() - 1] {
+          if (*slot < 0 || *slot > *last || *last >= capacity) throw std::out_of_range("the token is outside its cache");
+          for (int64_t head = 0; head < heads; ++head)
+            std::memcpy(cache + (head * capacity + *slot) * bytes, token + head * bytes, bytes);
         });
   }
   void eval_gpu(const std::vector<array>&, array&) override { throw std::runtime_error("this operation runs on the CPU only"); }
@@ -52,6 +52,9 @@ struct Capture {
   // Owners of the memory that the tasks use. MLX never overwrites an input that has a second owner.
   std::vector<array> arrays;
   std::vector<std::shared_ptr<mx::Primitive>> primitives;
+  int state_count = 0;                              // the last outputs of the evaluation are states, which runs overwrite
+  std::unordered_set<std::uintptr_t> read_by_one;   // those of them that only one operation reads
+  std::vector<array> overwritten;                   // states and caches
 
   // Computes outputs [from, to). The earlier ones are computed already.
   void run(int from, int to) const {
@@ -113,11 +116,34 @@ void collect(Capture& capture, const array& output) {
   capture.starts.push_back(capture.tasks.size());
 }
 
+// Finds the arrays that runs overwrite.
+void find_overwritten(Capture& capture, const std::vector<array>& graph, const std::vector<array>& outputs) {
+  const auto states = outputs.end() - capture.state_count;
+  std::unordered_map<std::uintptr_t, std::unordered_set<const mx::Primitive*>> readers;
+  for (auto output = outputs.begin(); output != states; ++output) readers[output->id()].insert(nullptr);
+  for (const array& a : graph) {
+    if (!is_lazy(a)) continue;
+    for (const array& input : a.inputs()) readers[input.id()].insert(&a.primitive());
+    if (is_unevaluated(a, "WriteToken")) capture.overwritten.push_back(a.inputs()[0]);
+  }
+  for (auto state = states; state != outputs.end(); ++state) {
+    capture.overwritten.push_back(*state);
+    if (readers[state->id()].size() == 1) capture.read_by_one.insert(state->id());
+  }
+}
+
+// How many handles refer to an array, and how many arrays to its memory. A handle is a shared pointer, which MLX keeps private.
+long holders(const array& a) {
+  static_assert(sizeof(array) == sizeof(std::shared_ptr<void>));
+  return reinterpret_cast<const std::shared_ptr<void>&>(a).use_count() + a.data_shared_ptr().use_count();
+}
+
 void evaluate(Capture& capture, const std::vector<array>& outputs) {
   const std::vector<array> graph = sorted_graph(outputs);
   for (const array& a : graph)
     if (capture.error.empty() && is_lazy(a)) capture.error = refusal(a);
   if (!capture.error.empty()) return;
+  find_overwritten(capture, graph, outputs);
   capture.phase = Capture::collecting;
   for (const array& output : outputs) collect(capture, output);
 }
@@ -136,6 +162,10 @@ bool kernels::capture_task(std::function<void()>& task) {
   return true;
 }
 
+bool kernels::may_overwrite(const array& input) {
+  return current ? current->read_by_one.contains(input.id()) : input.is_donatable();
+}
+
 std::optional<array> kernels::last_token_of(const array& keys, const array& values) {
   if (!is_unevaluated(keys, "WriteToken") || !is_unevaluated(values, "WriteToken")) return std::nullopt;
   return keys.inputs()[2];
@@ -144,10 +174,14 @@ std::optional<array> kernels::last_token_of(const array& keys, const array& valu
 namespace mlx::core {
 
 array slice_update(const array& cache, const array& token, const array& index, std::vector<int> axes, StreamOrDevice device) {
-  if (current && axes == std::vector{2} && index.dtype() == int32 && index.size() == 1 && !is_lazy(cache) &&
-      cache.ndim() == 4 && cache.dtype() == float32 && cache.flags().row_contiguous && is_float(token) &&
-      token.shape() == Shape{cache.shape(0), cache.shape(1), 1, cache.shape(3)})
-    return array(cache.shape(), float32, std::make_shared<WriteToken>(to_stream(device)), {cache, token, index});
+  if (current && axes == std::vector{2} && index.dtype() == int32 && (index.size() == 1 || index.size() == 2) &&
+      cache.ndim() == 4) {
+    if (is_lazy(cache) || !cache.flags().row_contiguous || token.shape() != Shape{cache.shape(0), cache.shape(1), 1, cache.shape(3)})
+      return current->error = "it writes other than one token into a cache", cache;
+    const Stream s = to_stream(device);
+    const array stored = contiguous(astype(token, cache.dtype(), s), false, s);
+    return array(cache.shape(), cache.dtype(), std::make_shared<WriteToken>(s), {cache, stored, index});
+  }
   using Update = array (*)(const array&, const array&, const array&, std::vector<int>, StreamOrDevice);
   static const auto mlx = original((Update)&slice_update);
   return mlx(cache, token, index, std::move(axes), device);
@@ -165,9 +199,15 @@ void eval(std::vector<array> outputs) {
 extern "C" {
 
 void* meshinfer_capture_begin() { return current = new Capture; }
-void meshinfer_capture_next_eval() { current->phase = Capture::awaiting_eval; }
+void meshinfer_capture_next_eval(int states) { current->phase = Capture::awaiting_eval, current->state_count = states; }
 const char* meshinfer_capture_end() { return std::exchange(current, nullptr)->error.c_str(); }
 void meshinfer_capture_free(void* capture) { delete (Capture*)capture; }
+
+int meshinfer_capture_holders(void* capture) {
+  int count = 0;
+  for (const array& a : ((Capture*)capture)->overwritten) count += holders(a);
+  return count;
+}
 
 const char* meshinfer_capture_run(void* handle, int from, int to) {
   Capture& capture = *(Capture*)handle;

@@ -7,7 +7,11 @@ namespace kernels {
 // Takes a task of the graph that this thread is capturing. False: the caller runs it as usual.
 bool capture_task(std::function<void()>& task);
 
-// If keys and values are whole caches that a captured step writes to: the index of the written token, which is their last.
+// For `eval_cpu`: whether the operation may write its result into this input. In a captured step, that is a state which no
+// other operation reads.
+bool may_overwrite(const mx::array& input);
+
+// If keys and values are whole caches that a captured step writes to: an array that starts with the index of their last token.
 std::optional<mx::array> last_token_of(const mx::array& keys, const mx::array& values);
 
 }  // namespace kernels
