@@ -54,6 +54,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
+from meshinfer.topology.kv_format import KvFormat
 
 LoadObserver = Callable[[int, int, int], None]
 """Called with (loaded bytes, total bytes, bytes of the next layer) before the first layer and after each one."""
@@ -100,6 +101,7 @@ def load_seat(
     rank: int = 0,
     ranks: int = 1,
     still_come: Callable[[], bool] = lambda: False,
+    kv_format: KvFormat = "f32",
 ) -> LoadedSeat:
     """Load layers `[start, end)` of the model in `directory`; with `end` None, up to the last layer.
 
@@ -156,6 +158,7 @@ def load_seat(
         wire_weights()
         loaded += size
         progress(loaded, total, following)
+    stage.kv_format = kv_format
     if not computes_float32:
         _warm_up(stage, lambda: progress(total, total, 0))
     # Frees the parameters from before the conversion to float32, and the warm-up's buffers.

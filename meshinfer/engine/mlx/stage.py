@@ -31,6 +31,7 @@ from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import BadInput
+from meshinfer.engine.mlx.kv_format import using_format
 from meshinfer.engine.mlx.structure import (
     KNOWN_CACHES,
     NotSplittable,
@@ -41,6 +42,7 @@ from meshinfer.engine.mlx.structure import (
     layers_of,
     override_call,
 )
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.frames import TensorSpec
 
 Cache = list[Any]
@@ -62,6 +64,8 @@ class Stage:
         self.structure = structure or Structure.probe(model)
         self.structure.check_range(start, end)
         self.model, self.start, self.end = model, start, end
+        self.kv_format: KvFormat = "f32"
+        """How its steps store keys and values. Caches that were filled in another format cannot be used any more."""
         self._own_indices = sorted({i for wiring in self.structure.layers[start:end] for i in wiring.cache_indices})
         self._step = _Step()
         self._early_counts: tuple[int, ...] = _SUBMITTED_AFTER
@@ -162,7 +166,8 @@ class Stage:
         step = self._step
         step.submits_early = submits_early
         try:
-            logits = self.model(tokens, cache=cache)
+            with using_format(self.kv_format):
+                logits = self.model(tokens, cache=cache)
         finally:
             self._step = _Step()
         return logits if self.is_last else step.outgoing

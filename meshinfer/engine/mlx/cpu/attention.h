@@ -4,39 +4,19 @@
 // sum of values so far are kept, and rescaled when a block has a larger score (the online softmax of FlashAttention,
 // Dao et al. 2022), so scores never take more memory than one block.
 //
-//   few queries (decode)     keys are met as they lie: the speed limit is the memory
-//   many queries (prefill)   N queries at a time stand side by side in registers; both products are tiles of `linear.h`
+//   few queries (decode)     keys are widened in registers as they are met: the speed limit is the memory
+//   many queries (prefill)   N queries at a time stand side by side in registers; both products are tiles of `linear.h`.
+//                            A block of the context is widened once for several such panels of queries
 #pragma once
 #include <limits>
 
+#include "kv_rows.h"
 #include "linear.h"
 
 namespace kernels {
 
 constexpr int SPAN = 256;
 constexpr float UNSEEN = -std::numeric_limits<float>::infinity();
-
-// Keys or values of one head: `length` rows of `width` numbers, `pitch` bytes apart.
-struct Context {
-  const char* data;
-  int64_t pitch;
-  int width;
-  Format format;
-  int64_t apart;  // bytes from one number of a row to the next
-  // Rows [from, from + count) as float32, in place or copied to `space`; `step` numbers apart.
-  const float* read(int from, int count, std::vector<float>& space, int64_t& step) const {
-    const char* at = data + from * pitch;
-    const bool dense = apart == bytes(format);
-    if (format == Format::f32 && dense) return step = pitch / 4, (const float*)at;
-    space.resize((size_t)count * width), step = width;
-    for (int t = 0; t < count; ++t, at += pitch) {
-      float* to = space.data() + (size_t)t * width;
-      if (dense) widen(format, at, to, width);
-      else for (int d = 0; d < width; ++d) widen(format, at + d * apart, to + d, 1);
-    }
-    return space.data();
-  }
-};
 
 // One query: where it is, what it may see and where its result goes.
 struct Query {
@@ -69,20 +49,24 @@ inline bool is_masked(const Query& query, int from, int count) {
 
 // ---- few queries -------------------------------------------------------------------------------------------------
 
+constexpr int AHEAD_BYTES = 4096;  // how far ahead rows are prefetched
+
 // scores[m * SPAN + t] = q[m] . k[t] for up to four keys at a time.
-template <int M>
-inline void score_few(const Query* queries, const float* keys, int64_t step, int width, int count, float* scores) {
+template <int M, class Reader>
+inline void score_few(const Query* queries, const Reader reader, const char* keys, int64_t pitch, int count, float* scores) {
+  const int width = reader.width, size = reader.size();
+  const int64_t ahead = (AHEAD_BYTES / size + 1) * pitch;
   for (int t = 0; t < count; t += 4) {
-    const float* k[4];
+    const char* k[4];
     for (int i = 0; i < 4; ++i) {
-      k[i] = keys + std::min(t + i, count - 1) * step;
-      for (int d = 0; d < width; d += 16) __builtin_prefetch(k[i] + 8 * step + d);
+      k[i] = keys + std::min(t + i, count - 1) * pitch;
+      for (int byte = 0; byte < size; byte += 64) __builtin_prefetch(k[i] + ahead + byte);
     }
     Floats total[M][4] = {};
     int d = 0;
     for (; d + W <= width; d += W) {
       Floats row[4];
-      for (int i = 0; i < 4; ++i) row[i] = load(k[i] + d);
+      for (int i = 0; i < 4; ++i) row[i] = reader.lanes(k[i], d);
       for (int m = 0; m < M; ++m) {
         const Floats q = load(queries[m].q + d);
         for (int i = 0; i < 4; ++i) total[m][i] += row[i] * q;
@@ -91,27 +75,28 @@ inline void score_few(const Query* queries, const float* keys, int64_t step, int
     for (int m = 0; m < M; ++m) {
       auto four = sums(total[m][0], total[m][1], total[m][2], total[m][3]);
       for (int e = d; e < width; ++e)
-        for (int i = 0; i < 4; ++i) four[i] += k[i][e] * queries[m].q[e];
+        for (int i = 0; i < 4; ++i) four[i] += reader.one(k[i], e) * queries[m].q[e];
       std::memcpy(scores + m * SPAN + t, &four, sizeof four);
     }
   }
 }
 
 // out[m] += sum over t of scores[m][t] * v[t].
-template <int M>
-inline void weigh_few(const float* scores, const float* values, int64_t step, int width, int count, float* out) {
+template <int M, class Reader>
+inline void weigh_few(const float* scores, const Reader reader, const char* values, int64_t pitch, int count, float* out) {
   constexpr int SIDE = W == 16 ? 4 : 2;  // registers of a value that fit beside each other
+  const int width = reader.width;
   int d = 0;
   for (; d + SIDE * W <= width; d += SIDE * W) {
     Floats total[M][SIDE];
     for (int m = 0; m < M; ++m)
       for (int i = 0; i < SIDE; ++i) total[m][i] = load(out + m * width + d + i * W);
-    const float* at = values + d;
-    for (int t = 0; t < count; ++t, at += step) {
+    const char* row = values;
+    for (int t = 0; t < count; ++t, row += pitch) {
       Floats v[SIDE];
       for (int i = 0; i < SIDE; ++i) {
-        v[i] = load(at + i * W);
-        if (i * W % 16 == 0) __builtin_prefetch(at + 16 * step + i * W);
+        v[i] = reader.lanes(row, d + i * W);
+        if (i * W * Reader::SIZE % 64 == 0) __builtin_prefetch(row + 64 / Reader::SIZE * pitch + (d + i * W) * Reader::SIZE);
       }
       for (int m = 0; m < M; ++m) {
         const Floats score = all(scores[m * SPAN + t]);
@@ -121,9 +106,20 @@ inline void weigh_few(const float* scores, const float* values, int64_t step, in
     for (int m = 0; m < M; ++m)
       for (int i = 0; i < SIDE; ++i) store(out + m * width + d + i * W, total[m][i]);
   }
+  for (; d + W <= width; d += W) {
+    Floats total[M];
+    for (int m = 0; m < M; ++m) total[m] = load(out + m * width + d);
+    for (int t = 0; t < count; ++t) {
+      const Floats v = reader.lanes(values + t * pitch, d);
+      for (int m = 0; m < M; ++m) total[m] += v * scores[m * SPAN + t];
+    }
+    for (int m = 0; m < M; ++m) store(out + m * width + d, total[m]);
+  }
   for (; d < width; ++d)
-    for (int m = 0; m < M; ++m)
-      for (int t = 0; t < count; ++t) out[m * width + d] += scores[m * SPAN + t] * values[t * step + d];
+    for (int t = 0; t < count; ++t) {
+      const float v = reader.one(values + t * pitch, d);
+      for (int m = 0; m < M; ++m) out[m * width + d] += scores[m * SPAN + t] * v;
+    }
 }
 
 // Turns `count` scores into exponentials relative to the largest so far; returns what earlier results are multiplied with.
@@ -163,17 +159,18 @@ __attribute__((noinline)) void attend_few(const Query* queries, const Context& k
   for (int m = 0; m < M; ++m) partial[m].largest = UNSEEN, partial[m].total = 0;
   for (int first = from; first < to; first += SPAN) {
     const int count = std::min(SPAN, to - first);
-    int64_t step;
-    const float* k = keys.read(first, count, key_space, step);
-    score_few<M>(queries, k, step, keys.width, count, scores);
+    keys.with_rows(first, count, key_space, [&](auto reader, const char* rows, int64_t pitch) __attribute__((noinline)) {
+      score_few<M>(queries, reader, rows, pitch, count, scores);
+    });
     for (int m = 0; m < M; ++m) {
       float* const mine = scores + m * SPAN;
       if (is_masked(queries[m], first, count)) apply_mask(queries[m], first, count, mine, 1);
       const float before = soften(mine, count, partial[m].largest, partial[m].total);
       if (before != 1.0f) for (int d = 0; d < values.width; ++d) mixed[m * values.width + d] *= before;
     }
-    const float* v = values.read(first, count, value_space, step);
-    weigh_few<M>(scores, v, step, values.width, count, mixed.data());
+    values.with_rows(first, count, value_space, [&](auto reader, const char* rows, int64_t pitch) __attribute__((noinline)) {
+      weigh_few<M>(scores, reader, rows, pitch, count, mixed.data());
+    });
   }
   for (int m = 0; m < M; ++m) std::copy_n(mixed.data() + m * values.width, values.width, partial[m].mixed);
 }
@@ -218,34 +215,35 @@ inline void multiply_strided(const float* a, int64_t row, int64_t column, const 
   }
 }
 
-// Up to N queries of one key-value head. Reading ends at the last key that any of them may see.
-inline void attend_many(const Query* queries, int count, const Context& keys, const Context& values) {
-  static thread_local std::vector<float> key_space, value_space, turned, scores, mixed;
-  const int depth = keys.width, width = values.width, padded = (width + N - 1) / N * N;
-  turned.assign((size_t)depth * N, 0.0f);  // [d][query]
-  scores.resize((size_t)(SPAN + TILE) * N);  // [key][query]
-  mixed.assign((size_t)N * padded, 0.0f);  // [query][d]
-  alignas(64) float largest[N], total[N], before[N];
-  int to = 0;
-  for (int n = 0; n < N; ++n) largest[n] = UNSEEN, total[n] = 0;
-  for (int n = 0; n < count; ++n) {
-    for (int d = 0; d < depth; ++d) turned[(size_t)d * N + n] = queries[n].q[d];
-    if (queries[n].sink != UNSEEN) largest[n] = queries[n].sink, total[n] = 1;
-    to = std::max(to, queries[n].seen);
+// Up to N queries of one key-value head, and what is known of them after a part of the context.
+class QueryPanel {
+ public:
+  int to;  // reading ends at the last key that any of them may see
+
+  void start(const Query* first, int how_many, int key_width, int value_width) {
+    queries = first, count = how_many, depth = key_width, width = value_width, padded = (width + N - 1) / N * N, to = 0;
+    turned.assign((size_t)depth * N, 0.0f);
+    mixed.assign((size_t)N * padded, 0.0f);
+    for (int n = 0; n < N; ++n) largest[n] = UNSEEN, total[n] = 0;
+    for (int n = 0; n < count; ++n) {
+      for (int d = 0; d < depth; ++d) turned[(size_t)d * N + n] = queries[n].q[d];
+      if (queries[n].sink != UNSEEN) largest[n] = queries[n].sink, total[n] = 1;
+      to = std::max(to, queries[n].seen);
+    }
   }
-  for (int first = 0; first < to; first += SPAN) {
-    const int span = std::min(SPAN, to - first);
-    int64_t step;
-    const float* k = keys.read(first, span, key_space, step);
+
+  // Takes in keys and values [first, first + span).
+  __attribute__((noinline)) void attend(int first, int span, const float* k, int64_t key_step, const float* v, int64_t value_step) {
+    alignas(64) float scores[SPAN * N], before[N];  // scores: [key][query]
     int t = 0;
     for (; t + TILE <= span; t += TILE) {
       Floats low[TILE] = {}, high[TILE] = {};
-      multiply_strided<TILE>(k + t * step, step, 1, turned.data(), N, depth, low, high);
+      multiply_strided<TILE>(k + t * key_step, key_step, 1, turned.data(), N, depth, low, high);
       for (int i = 0; i < TILE; ++i) store(&scores[(size_t)(t + i) * N], low[i]), store(&scores[(size_t)(t + i) * N + W], high[i]);
     }
     for (; t < span; ++t) {
       Floats low[1] = {}, high[1] = {};
-      multiply_strided<1>(k + t * step, step, 1, turned.data(), N, depth, low, high);
+      multiply_strided<1>(k + t * key_step, key_step, 1, turned.data(), N, depth, low, high);
       store(&scores[(size_t)t * N], low[0]), store(&scores[(size_t)t * N + W], high[0]);
     }
     for (int n = 0; n < count; ++n)
@@ -262,7 +260,6 @@ inline void attend_many(const Query* queries, int count, const Context& keys, co
       store(before + half, factor), store(largest + half, top);
       store(total + half, load(total + half) * factor + added);
     }
-    const float* v = values.read(first, span, value_space, step);
     constexpr int SIDE = 2 * UNIT;
     for (int n = 0; n < count; n += SIDE)
       for (int d = 0; d < width; d += N) {
@@ -272,11 +269,11 @@ inline void attend_many(const Query* queries, int count, const Context& keys, co
           low[i] = load(at) * before[n + i], high[i] = load(at + W) * before[n + i];
         }
         if (d + N <= width) {
-          multiply_strided<SIDE>(&scores[n], 1, N, v + d, step, span, low, high);
+          multiply_strided<SIDE>(&scores[n], 1, N, v + d, value_step, span, low, high);
         } else {
           for (t = 0; t < span; ++t) {
             float row[N] = {};
-            std::copy_n(v + t * step + d, width - d, row);
+            std::copy_n(v + t * value_step + d, width - d, row);
             for (int i = 0; i < SIDE; ++i) low[i] += load(row) * scores[(size_t)t * N + n + i], high[i] += load(row + W) * scores[(size_t)t * N + n + i];
           }
         }
@@ -286,10 +283,41 @@ inline void attend_many(const Query* queries, int count, const Context& keys, co
         }
       }
   }
-  for (int n = 0; n < count; ++n) {
-    const float share = total[n] > 0 ? 1 / total[n] : 0.0f;
-    for (int d = 0; d < width; ++d) queries[n].out[d] = mixed[(size_t)n * padded + d] * share;
+
+  void finish() const {
+    for (int n = 0; n < count; ++n) {
+      const float share = total[n] > 0 ? 1 / total[n] : 0.0f;
+      for (int d = 0; d < width; ++d) queries[n].out[d] = mixed[(size_t)n * padded + d] * share;
+    }
   }
+
+ private:
+  const Query* queries;
+  int count, depth, width, padded;
+  std::vector<float> turned, mixed;  // [d][query], [query][d]
+  float largest[N], total[N];
+};
+
+constexpr int QUERY_PANELS = 8;  // with more, their queries and results leave the processor's second-level cache
+
+// Up to QUERY_PANELS * N queries of one key-value head.
+inline void attend_many(const Query* queries, int count, const Context& keys, const Context& values) {
+  static thread_local std::vector<float> key_space, value_space;
+  static thread_local std::vector<QueryPanel> panels(QUERY_PANELS);
+  const int used = (count + N - 1) / N;
+  int to = 0;
+  for (int i = 0; i < used; ++i) {
+    panels[i].start(queries + i * N, std::min(N, count - i * N), keys.width, values.width);
+    to = std::max(to, panels[i].to);
+  }
+  for (int first = 0; first < to; first += SPAN) {
+    int64_t key_step, value_step;
+    const float* k = keys.read(first, std::min(SPAN, to - first), key_space, key_step);
+    const float* v = values.read(first, std::min(SPAN, to - first), value_space, value_step);
+    for (int i = 0; i < used; ++i)
+      if (first < panels[i].to) panels[i].attend(first, std::min(SPAN, panels[i].to - first), k, key_step, v, value_step);
+  }
+  for (int i = 0; i < used; ++i) panels[i].finish();
 }
 
 }  // namespace kernels

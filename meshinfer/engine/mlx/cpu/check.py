@@ -63,6 +63,11 @@ def _errors() -> dict[str, float]:
     scores = (q[:, :, :, None] * mx.repeat(k, 2, axis=1)[:, :, None]).sum(axis=-1) * 0.125
     attended = (mx.softmax(scores, axis=-1)[..., None] * mx.repeat(v, 2, axis=1)[:, :, None]).sum(axis=-2)
     compare("attention", mx.fast.scaled_dot_product_attention(q, k, v, scale=0.125), attended)
+    for mode, steps in (("kv_f16", 2048), ("kv_q8", 127)):
+        keys, values = (mx.quantize(mx.quantize(each, mode=mode)[0], mode="kv_decode")[0] for each in (k, v))
+        ours = mx.fast.scaled_dot_product_attention(q[:, :, :1], keys, values, scale=0.125)
+        compare(mode, ours, mx.fast.scaled_dot_product_attention(q[:, :, :1], keys * 1, values * 1, scale=0.125))
+        compare(mode, keys, mx.clip(keys, k - mx.abs(k).max() / steps, k + mx.abs(k).max() / steps))
     x = mx.random.normal((5, 96))
     compare("rms_norm", mx.fast.rms_norm(x, None, 1e-5), x * mx.rsqrt((x * x).mean(axis=-1, keepdims=True) + 1e-5))
     x, taps = mx.random.normal((1, 9, 70)), mx.random.normal((70, 4, 1))

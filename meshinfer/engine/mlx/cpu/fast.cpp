@@ -2,6 +2,7 @@
 #include "attention.h"
 #include "capture.h"
 #include "elementwise.h"
+#include "kv_arrays.h"
 #include "operation.h"
 #include "threads.h"
 
@@ -23,19 +24,8 @@ std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out
                                 bool bounded, bool sunk) {
   const mx::array &q = in[0], &k = in[1], &v = in[2];
   const int batch = q.shape(0), heads = q.shape(1), length = q.shape(2), depth = q.shape(3);
-  const int kept = k.shape(1), capacity = k.shape(2), width = v.shape(3), repeats = heads / kept;
-  struct Side {
-    const char* data;
-    Format format;
-    int64_t batch, head, row, apart;
-    int width;
-    explicit Side(const mx::array& a)
-        : data(a.data<char>()), format(format_of(a)), batch(a.strides()[0] * bytes(format)),
-          head(a.strides()[1] * bytes(format)), row(a.strides()[2] * bytes(format)),
-          apart(a.shape(3) == 1 ? bytes(format) : a.strides()[3] * bytes(format)), width(a.shape(3)) {}
-    Context at(int n, int h) const { return {data + n * batch + h * head, row, width, format, apart}; }
-  };
-  const Side keys(k), values(v);
+  const int kept = k.shape(1), capacity = k.shape(2), width = kv_width(v), repeats = heads / kept;
+  const KvArray keys(k), values(v);
   const char* const mask = masked ? in[3].data<char>() : nullptr;
   const bool is_bool = masked && in[3].dtype() == mx::bool_;
   int64_t step[4] = {};
@@ -62,10 +52,12 @@ std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out
     }
     auto& threads = Threads::shared();
     if (all > N / 4) {
-      const int blocks = (all + N - 1) / N;
+      // As many queries together as leave each thread several parts. Their results do not depend on it.
+      const int together = N * std::clamp(batch * kept * all / (N * 4 * threads.count()), 1, QUERY_PANELS);
+      const int blocks = (all + together - 1) / together;
       threads.run(batch * kept * blocks, [&](int part) {
-        const int pair = part / blocks, first = part % blocks * N;
-        attend_many(&queries[(int64_t)pair * all + first], std::min(N, all - first), keys.at(pair / kept, pair % kept),
+        const int pair = part / blocks, first = part % blocks * together;
+        attend_many(&queries[(int64_t)pair * all + first], std::min(together, all - first), keys.at(pair / kept, pair % kept),
                     values.at(pair / kept, pair % kept));
       });
     } else {
@@ -166,12 +158,12 @@ array scaled_dot_product_attention(const array& q, const array& k, const array& 
   const Shape shape{q.shape(0), q.shape(1), q.shape(2), v.shape(3)};
   const Dtype type = promote_types(q.dtype(), promote_types(k.dtype(), v.dtype()));
   const bool causal = mask_mode == "causal", masked = mask.has_value(), sunk = sinks.has_value();
-  std::vector<array> in{q, k, v};
+  std::vector<array> in{q, as_stored(k), as_stored(v)};
   if (masked) {
     const array wide = mask->dtype() == bool_ ? *mask : astype(*mask, float32, s);
     in.push_back(broadcast_to(wide, {q.shape(0), q.shape(1), q.shape(2), k.shape(2)}, s));
   }
-  const auto last = last_token_of(k, v);
+  const auto last = last_token_of(in[1], in[2]);
   const bool bounded = last.has_value();
   if (bounded) in.push_back(*last);
   if (sunk) in.push_back(contiguous(astype(*sinks, float32, s), false, s));

@@ -194,13 +194,32 @@ static void test_blocks(const char* path) {
   if (!file || !std::feof(file)) std::printf("%s cannot be read\n", path), ++wrong;
 }
 
-static void test_attention() {
-  for (int width : {8, 64, 80})
+// Stores rows of `numbers` with this many bits in `stored`. They become the numbers that the stored rows stand for.
+static Context stored_rows(int bits, int width, std::vector<float>& numbers, std::vector<char>& stored) {
+  if (bits == 32) return {(const char*)numbers.data(), 4 * width, width, Format::f32, 4};
+  const int pitch = bits == 16 ? 2 * width : q8_row_bytes(width);
+  const std::vector<double> before(numbers.begin(), numbers.end());
+  stored.resize(numbers.size() / width * pitch);
+  for (size_t t = 0; t < numbers.size() / width; ++t) {
+    char* const row = &stored[t * pitch];
+    (bits == 16 ? encode_f16 : encode_q8)(&numbers[t * width], row, width);
+    for (int d = 0; d < width; ++d) {
+      const char* const scale = row + width + 2 * std::min(d / KV_GROUP, kv_groups(width) - 1);
+      numbers[t * width + d] = bits == 16 ? meaning(Format::f16, load<uint16_t>(row + 2 * d))
+                                          : (int8_t)row[d] * meaning(Format::bf16, load<uint16_t>(scale));
+    }
+  }
+  compare("KV rows of " + std::to_string(bits) + " bits", numbers, before, bits == 16 ? 5e-4 : 4e-3);
+  return {stored.data(), pitch, width, Format::f16, 2, bits == 8};
+}
+
+static void test_attention(int bits) {
+  for (int width : {10, 64, 80})
     for (int length : {1, 5, 256, 700})
-      for (int count : {1, 3, N}) {
-        const std::vector<float> q = normal((size_t)count * width), k = normal((size_t)length * width), v = normal(k.size());
-        const Context keys{(const char*)k.data(), 4 * width, width, Format::f32, 4};
-        const Context values{(const char*)v.data(), 4 * width, width, Format::f32, 4};
+      for (int count : {1, 3, N + 1}) {
+        std::vector<float> q = normal((size_t)count * width), k = normal((size_t)length * width), v = normal(k.size());
+        std::vector<char> stored_keys, stored_values;
+        const Context keys = stored_rows(bits, width, k, stored_keys), values = stored_rows(bits, width, v, stored_values);
         std::vector<float> out(q.size()), mixed(q.size());
         std::vector<double> expected(q.size());
         std::vector<Query> queries(count);
@@ -218,7 +237,8 @@ static void test_attention() {
           }
           for (int d = 0; d < width; ++d) expected[(size_t)n * width + d] /= total;
         }
-        const std::string name = std::to_string(count) + " queries of " + std::to_string(width) + ", " + std::to_string(length) + " keys";
+        const std::string name = std::to_string(count) + " queries of " + std::to_string(width) + ", " + std::to_string(length) + " keys of " +
+                                 std::to_string(bits) + " bits";
         attend_few(queries.data(), count, keys, values, 0, length, partial.data());
         for (int n = 0; n < count; ++n) join(queries[n], &partial[n], 1, 1, width);
         compare("attention, few: " + name, out, expected);
@@ -247,7 +267,7 @@ int main(int count, char** arguments) {
   test_every_half_precision_number();
   test_products(count > 2 ? std::atoi(arguments[2]) : 1);
   if (count > 1) test_blocks(arguments[1]);
-  test_attention();
+  for (int bits : {32, 16, 8}) test_attention(bits);
   test_what_lies_between();
   return wrong > 0;
 }

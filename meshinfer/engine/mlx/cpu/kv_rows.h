@@ -1,0 +1,142 @@
+// The keys or values of one token and head, as a KV cache stores them (`engine/mlx/kv_format.py`).
+//
+//   float16   `width` numbers, which saturate instead of becoming infinite
+//   8 bits    `width` signed bytes, then a bfloat16 scale for each group of 32; the last group also takes the rest
+#pragma once
+#include <vector>
+
+#include "vectors.h"
+
+namespace kernels {
+
+constexpr int KV_GROUP = 32;
+
+inline int kv_groups(int width) { return std::max(1, width / KV_GROUP); }
+inline int q8_row_bytes(int width) { return width + 2 * kv_groups(width); }
+inline int q8_row_width(int row_bytes) { return row_bytes - 2 * std::max(1, row_bytes / (KV_GROUP + 2)); }
+
+// Readers of a row: `lanes` gives the W numbers from d on, where d is a multiple of W, and `one` gives number d.
+template <Format F>
+struct FloatRow {
+  static constexpr int SIZE = F == Format::f32 ? 4 : 2;
+  int width;
+  int size() const { return width * SIZE; }
+  Floats lanes(const char* row, int d) const { return widen<F>(row + d * SIZE); }
+  float one(const char* row, int d) const { return number(F, row + d * SIZE); }
+};
+
+struct Q8Row {
+  static constexpr int SIZE = 1;
+  int width, last_group = kv_groups(width) - 1;
+  int size() const { return q8_row_bytes(width); }
+  const char* scale(const char* row, unsigned d) const { return row + width + 2 * std::min<int>(d / KV_GROUP, last_group); }
+  float one(const char* row, int d) const { return (int8_t)row[d] * number(Format::bf16, scale(row, d)); }
+  Floats lanes(const char* row, int d) const {
+    // The word that ends with the scale is broadcast as it is loaded.
+    const Floats factor = (Floats)((Words{} + load<uint32_t>(scale(row, d) - 2)) & 0xffff0000u);
+    return __builtin_convertvector(integers(row + d), Floats) * factor;
+  }
+
+ private:
+  static Ints integers(const char* at) {  // GCC 12 would convert lane by lane
+#if defined(__AVX512F__)
+    return (Ints)__builtin_ia32_pmovsxbd512_mask(load<VectorOf<char, 16>::type>(at), Ints{}, -1);
+#elif defined(__AVX2__)
+    return (Ints)__builtin_ia32_pmovsxbd256((VectorOf<char, 16>::type)VectorOf<int64_t, 2>::type{load<int64_t>(at), 0});
+#elif defined(__SSE4_1__)
+    return (Ints)__builtin_ia32_pmovsxbd128((VectorOf<char, 16>::type)Ints{load<int32_t>(at), 0, 0, 0});
+#elif defined(__aarch64__)
+    return (Ints)vmovl_s16(vget_low_s16(vmovl_s8(vreinterpret_s8_u32(vdup_n_u32(load<uint32_t>(at))))));
+#else
+    return __builtin_convertvector(load<VectorOf<int8_t, W>::type>(at), Ints);
+#endif
+  }
+};
+
+// Keys or values of one head: rows of `width` numbers, `pitch` bytes apart.
+struct Context {
+  const char* data;
+  int64_t pitch;
+  int width;
+  Format format;
+  int64_t apart;       // bytes from one number of a row to the next
+  bool is_q8 = false;  // then `format` and `apart` have no meaning
+
+  // Calls use(reader, first row, pitch) for rows [from, from + count): in place, unless they have to be gathered in `space`.
+  template <class Use>
+  void with_rows(int from, int count, std::vector<float>& space, const Use& use) const {
+    const char* at = data + from * pitch;
+    int64_t step = pitch;
+    if (is_q8) return use(Q8Row{width}, at, step);
+    if (apart != bytes(format)) {
+      space.resize((size_t)count * width);
+      for (int t = 0; t < count; ++t)
+        for (int d = 0; d < width; ++d) space[(size_t)t * width + d] = number(format, at + t * pitch + d * apart);
+      at = (const char*)space.data(), step = 4 * width;
+    } else if (format == Format::f16) {
+      return use(FloatRow<Format::f16>{width}, at, step);
+    } else if (format == Format::bf16) {
+      return use(FloatRow<Format::bf16>{width}, at, step);
+    }
+    use(FloatRow<Format::f32>{width}, at, step);
+  }
+
+  // Rows [from, from + count) as float32, one after the other.
+  void decode(int from, int count, float* to) const {
+    std::vector<float> space;
+    with_rows(from, count, space, [&](const auto reader, const char* row, int64_t step) {
+      for (int t = 0; t < count; ++t, row += step, to += reader.width) {
+        int d = 0;
+        for (; d + W <= reader.width; d += W) store(to + d, reader.lanes(row, d));
+        for (; d < reader.width; ++d) to[d] = reader.one(row, d);
+      }
+    });
+  }
+
+  // The same, in place or copied to `space`; `step` numbers apart.
+  const float* read(int from, int count, std::vector<float>& space, int64_t& step) const {
+    if (!is_q8 && format == Format::f32 && apart == 4) return step = pitch / 4, (const float*)(data + from * pitch);
+    space.resize((size_t)count * width), step = width;
+    decode(from, count, space.data());
+    return space.data();
+  }
+};
+
+// Rounds to the nearest float16, ties to even.
+inline void encode_f16(const float* from, char* to, int width) {
+  for (int d = 0; d < width; d += W) {
+    const int count = std::min(W, width - d);
+    Words word{};
+    if (count == W) word = load<Words>(from + d);
+    else std::memcpy(&word, from + d, 4 * count);
+    const Words absolute = word & 0x7fffffffu;
+    const Words limited = (Floats)absolute > 65504.0f ? (Words)all(65504.0f) : absolute;
+    const Words normal = (limited - (112u << 23) + 0xfff + (limited >> 13 & 1)) >> 13;
+    const Words subnormal = (Words)((Floats)limited + 0.5f) - (126u << 23);  // the sum has steps of 2^-24, as they do
+    const Words magnitude = absolute > 0x7f800000u ? Words{} + 0x7e00 : limited < (113u << 23) ? subnormal : normal;
+    const Halves halves = __builtin_convertvector(magnitude | (word >> 16 & 0x8000), Halves);
+    if (count == W) std::memcpy(to + 2 * d, &halves, sizeof halves);
+    else std::memcpy(to + 2 * d, &halves, 2 * count);
+  }
+}
+
+inline void encode_q8(const float* from, char* __restrict to, int width) {
+  const int groups = kv_groups(width);
+  for (int group = 0; group < groups; ++group) {
+    const int first = group * KV_GROUP, end = group + 1 == groups ? width : first + KV_GROUP;
+    int32_t largest = 0;  // as bits, which have the order of the magnitudes, with NaN above all
+    for (int d = first; d < end; ++d) largest = std::max(largest, load<int32_t>(from + d) & 0x7fffffff);
+    const float exact = load<float>(&largest) / 127;
+    const uint32_t bits = load<uint32_t>(&exact);
+    // The rounded scale is at most 1/256 smaller, so the largest number is below 127.5 and is rounded to 127.
+    const uint16_t rounded = exact == exact ? (bits + 0x7fff + (bits >> 16 & 1)) >> 16 : 0x7fc0;
+    std::memcpy(to + width + 2 * group, &rounded, 2);
+    const float divisor = rounded ? number(Format::bf16, (const char*)&rounded) : 1.0f;
+    for (int d = first; d < end; ++d) {
+      const float sum = from[d] / divisor + 12582912.0f;  // 1.5 * 2^23: the sum's low bits are the nearest integer
+      to[d] = (char)load<int32_t>(&sum);
+    }
+  }
+}
+
+}  // namespace kernels

@@ -1,0 +1,28 @@
+"""How a KV cache stores keys and values. Fewer bits hold a longer context. Recurrent states are not affected.
+
+f32: as the engine computes them: 4 bytes per element on CPUs, mostly 2 on GPUs. Nodes of earlier releases have no other.
+f16: float16. Types with 2 bytes stay as they are.
+q8: whole numbers from -127 to 127 in groups of neighbouring elements, each group with a scale of its own.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+KvFormat = Literal["f32", "f16", "q8"]
+
+GROUP: Final = 32
+"""Elements that share a scale in `q8`, as in llama.cpp's q8_0. The last group of a head also takes the rest of its width. A
+few elements of a key are far larger than the others, which lose more precision in a larger group."""
+SCALE_BYTES: Final = 2
+
+
+def stored_bytes_per_element(kv_format: KvFormat, computed_bytes: int) -> float:
+    """Bytes that an element takes in a KV cache if the engine's own type has `computed_bytes`."""
+    match kv_format:
+        case "f32":
+            return computed_bytes
+        case "f16":
+            return min(computed_bytes, 2)
+        case "q8":
+            return 1 + SCALE_BYTES / GROUP
