@@ -268,14 +268,18 @@ def short_id(preview: Any) -> str:
 
 def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
     """The memory that each seat needs, by purpose, and the free memory of its node."""
-    headings = ("NODE", "LAYERS", "WEIGHTS", "KV CACHE", "PREFILL", "RUNNER", "NEEDS", "HAS")
+    # Both are parts of `kv_bytes`. Only models with recurrent layers or sliding windows have them.
+    optional = {"STATE": "state_bytes", "SNAPSHOTS": "snapshot_bytes"}
+    apart = {heading: part for heading, part in optional.items() if any(each.get(part) for each in preview["memory"])}
+    headings = ("NODE", "LAYERS", "WEIGHTS", "KV CACHE", *apart, "PREFILL", "RUNNER", "NEEDS", "HAS")
     table = Table(*headings, right=headings[1:])
     for seat, memory in zip(preview["seats"], preview["memory"], strict=True):
-        parts = ("weight_bytes", "kv_bytes", "activation_bytes", "overhead_bytes", "need_bytes", "free_bytes")
+        shown = [memory[part] for part in apart.values()]
+        rest = (memory[part] for part in ("activation_bytes", "overhead_bytes", "need_bytes", "free_bytes"))
         table.add_row(
             name_of(seat["node_id"], nodes),
             f"{seat['start']}–{seat['end'] - 1}",
-            *(format_bytes(memory[part]) for part in parts),
+            *map(format_bytes, (memory["weight_bytes"], memory["kv_bytes"] - sum(shown), *shown, *rest)),
         )
     return table
 

@@ -1,6 +1,7 @@
 """Updates the descriptions of models that an older version of meshinfer stored.
 
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
+So is one that does not say what its recurrent layers compute, or which layers share a KV cache.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description.
@@ -27,7 +28,8 @@ log = logging.getLogger(__name__)
 
 
 def is_outdated(card: ModelCard) -> bool:
-    return not card.weight_kind
+    is_plain = all(layer.kv_elements_per_token and not layer.state_elements for layer in card.layers)
+    return not card.weight_kind or not (is_plain or card.revision)
 
 
 def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:

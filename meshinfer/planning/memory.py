@@ -1,4 +1,4 @@
-"""Memory that one seat needs on its node: weights, KV caches, activations of a prefill chunk, the runner itself.
+"""Memory that one seat needs on its node: weights, KV caches, states, snapshots, a prefill chunk, the runner itself.
 
 `seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that
 is asked for a lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds`
@@ -30,6 +30,9 @@ PROMPTS_AT_ONCE = 4
 """The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first
 tokens of the others."""
 
+SAVED_STATES = 1
+"""Copies of one session's recurrent states from which speculative decoding rolls back rejected draft tokens."""
+
 # For model cards without these fields. An MLP of four times the hidden size covers Llama, Qwen and SmolLM (2.7 to 3.5),
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
 ASSUMED_MLP_RATIO = 4
@@ -57,21 +60,27 @@ def seat_memory(
     draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
     terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
     cache = cache_bytes(card, seat.start, seat.end, *terms)
+    snapshot = snapshot_bytes(card, seat.start, seat.end, placement.pool_tokens, arithmetic)
     if seat.ranks > 1:
         # mlx-lm shards the layers and their KV caches; every rank holds the whole embedding, norms and LM head.
         layers = [layer.weights.resident(arithmetic) for layer in card.layers[seat.start : seat.end]]
         weights += _bytes_per_rank(layers, seat.ranks) - sum(layers)
         caches = (cache_bytes(card, layer, layer + 1, *terms) for layer in range(seat.start, seat.end))
         cache = _bytes_per_rank(caches, seat.ranks)
+        pool = placement.pool_tokens
+        parts = (snapshot_bytes(card, layer, layer + 1, pool, arithmetic) for layer in range(seat.start, seat.end))
+        snapshot = _bytes_per_rank(parts, seat.ranks)
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights,
-        cache_bytes=cache + draft_cache,
+        cache_bytes=cache + draft_cache + placement.snapshots * snapshot,
         activation_bytes=activation_bytes(
             card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1
         ),
         overhead_bytes=node.runner_overhead_bytes,
         free_bytes=node.memory_free_bytes,
+        state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
+        snapshot_bytes=placement.snapshots * snapshot,
     )
 
 
@@ -99,7 +108,7 @@ def cache_bytes(
     arithmetic: bool | Arithmetic,
     prefill_chunk_tokens: int,
 ) -> int:
-    """Peak size of the KV caches of layers `[start, end)`, which they reach during prefill.
+    """Peak size of the KV caches and recurrent states of layers `[start, end)`, which they reach during prefill.
 
     The cache of a sliding window holds the window and one prefill chunk until the next step trims it
     (mlx-lm's `RotatingKVCache`): with a window of 128 tokens and chunks of 512, five times the window.
@@ -115,7 +124,16 @@ def cache_bytes(
     above = CACHE_BLOCK_TOKENS // 2 if concurrency > 1 else 0
     full = card.cache_bytes(start, end, context_tokens, concurrency, arithmetic)
     more = sum(layer.kv_elements_per_token for layer in card.layers[start:end] if not layer.kv_tokens_limit)
-    return full + above * more * concurrency * element + untrimmed * concurrency * element
+    saved = SAVED_STATES * card.state_bytes(start, end)
+    return full + saved + above * more * concurrency * element + untrimmed * concurrency * element
+
+
+def snapshot_bytes(card: ModelCard, start: int, end: int, pool_tokens: int, arithmetic: bool | Arithmetic) -> int:
+    """Size of one snapshot of layers `[start, end)`: the recurrent states and sliding windows of one session."""
+    windows = sum(
+        layer.kv_elements_per_token * min(layer.kv_tokens_limit, pool_tokens) for layer in card.layers[start:end]
+    )
+    return windows * card.element_bytes(arithmetic) + card.state_bytes(start, end)
 
 
 def _bytes_per_rank(layer_bytes: Iterable[int], ranks: int) -> int:
@@ -214,6 +232,7 @@ class RangeNeeds:
         arithmetic: bool | Arithmetic,
         prefill_chunk_tokens: int,
         ranks: int = 1,
+        snapshots: int = 0,
     ) -> RangeNeeds:
         """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
         embedding = card.embedding.resident(arithmetic)
@@ -226,7 +245,8 @@ class RangeNeeds:
                     card, index, index + 1, context_tokens, concurrency, arithmetic, prefill_chunk_tokens
                 )
                 weights = layer.weights.resident(arithmetic)
-                bytes_of[layer] = _bytes_per_rank((weights,), ranks) + _bytes_per_rank((cache,), ranks)
+                snapshot = snapshot_bytes(card, index, index + 1, context_tokens * concurrency, arithmetic)
+                bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
         terms = (card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
         activations = activation_bytes(*terms)

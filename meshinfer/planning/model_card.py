@@ -63,6 +63,11 @@ class LayerCard:
     experts_per_token: Annotated[int, between(0, 65_536)] = 0
     expert: TensorBytes = TensorBytes()
     """Size of one expert. `weights` includes all of them."""
+    recurrence: Annotated[str, sized(0, 32)] = ""
+    """What it computes with its state: one of `topology.speed.RECURRENCES`, or `none` if it only reads it. Empty without a
+    state, and in cards of earlier releases."""
+    shared_kv_elements_per_token: Count = 0
+    """Keys and values that it reads from the cache of an earlier layer. `kv_tokens_limit` is then that layer's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +117,17 @@ class ModelCard:
     """Bytes of all layers, in the files, of which each rank of a tensor group fetches only its part."""
     draft: ModelCard | None = None
     """The draft model with which it is to be placed (`with_draft`). None in stored cards."""
+    revision: Count = 0
+    """`CARD_REVISION` of the release that described the model."""
 
     @property
     def layer_count(self) -> int:
         return len(self.layers)
+
+    @property
+    def needs_snapshots(self) -> bool:
+        """Whether it has caches that cannot be truncated: recurrent states or sliding windows."""
+        return any(layer.kv_tokens_limit or layer.state_elements for layer in self.layers)
 
     def weight_bytes(self, start: int, end: int, arithmetic: bool | Arithmetic) -> int:
         """Weights in memory of a seat with layers `[start, end)`, including embedding and LM head if it has them."""
@@ -135,15 +147,23 @@ class ModelCard:
     def cache_bytes(
         self, start: int, end: int, context_tokens: int, sessions: int, arithmetic: bool | Arithmetic
     ) -> int:
-        """Size of the KV caches of layers `[start, end)` for `sessions` full contexts."""
+        """Size of the KV caches and recurrent states of layers `[start, end)` for `sessions` full contexts."""
         tokens = -(-context_tokens // CACHE_BLOCK_TOKENS) * CACHE_BLOCK_TOKENS
         elements = 0
         for layer in self.layers[start:end]:
             grown = min(tokens, layer.kv_tokens_limit) if layer.kv_tokens_limit else tokens
-            elements += layer.kv_elements_per_token * grown + layer.state_elements
-        return elements * sessions * self.element_bytes(arithmetic)
+            elements += layer.kv_elements_per_token * grown
+        return (elements * self.element_bytes(arithmetic) + self.state_bytes(start, end)) * sessions
+
+    def state_bytes(self, start: int, end: int) -> int:
+        """Size of the recurrent states of one session in layers `[start, end)`."""
+        return STATE_ELEMENT_BYTES * sum(layer.state_elements for layer in self.layers[start:end])
 
 
+CARD_REVISION = 1
+"""Raise it when stored cards lack something, and say in `models.renewal` which of them are described again."""
+STATE_ELEMENT_BYTES = 4
+"""Linear attention and Mamba keep their states in float32 on every device. Convolutions on a GPU need only half of it."""
 CACHE_BLOCK_TOKENS = 256
 """mlx-lm's KV cache grows in blocks of this size (`KVCache.step`), so contexts are rounded up to it."""
 

@@ -19,6 +19,7 @@ from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
 from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
 from meshinfer.planning.problem import Problem, memory_in_turn, slowest_link, strategy_of
+from meshinfer.planning.snapshots import with_snapshots
 from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.work import model_work
@@ -79,6 +80,7 @@ def validate_placement(
             return refuse("tensor", preview_texts.cannot_add_up(topology, ranks))
     if placement.activations != "exact" and (exact_only := exact_only_nodes(topology)):
         return refuse("build", exact_only)
+    placement = with_snapshots(card, placement, nodes, prefill_chunk_tokens)
     memory = memory_in_turn(card, placement, nodes, prefill_chunk_tokens)
     if any(seat.shortfall_bytes for seat in memory):
         return refuse("memory", preview_texts.seats_too_large(topology, memory), memory)
@@ -156,6 +158,7 @@ def exact_only_nodes(topology: Topology) -> str:
 
 def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[int]) -> Plan:
     placement = problem.placement(stages, positions)
+    placement = with_snapshots(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     memory = memory_in_turn(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     prediction = predict_placement(
         placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens

@@ -22,12 +22,17 @@ class SeatMemory:
     node_id: WireNodeId
     weight_bytes: Annotated[int, at_least(0)]
     cache_bytes: Annotated[int, at_least(0)]
+    """Everything that sessions leave in the layers: keys and values, recurrent states, snapshots."""
     activation_bytes: Annotated[int, at_least(0)]
     """Peak of one prefill chunk."""
     overhead_bytes: Annotated[int, at_least(0)]
     """The runner before it loads a layer."""
     free_bytes: Annotated[int, at_least(0)]
     """Free memory of the node without this seat."""
+    state_bytes: Annotated[int, at_least(0)] = 0
+    """The part of `cache_bytes` for recurrent states."""
+    snapshot_bytes: Annotated[int, at_least(0)] = 0
+    """The part of `cache_bytes` for snapshots."""
 
     @property
     def need_bytes(self) -> int:
@@ -161,6 +166,8 @@ def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:
             "node_id": seat.node_id,
             "weight_bytes": seat.weight_bytes,
             "kv_bytes": seat.cache_bytes,
+            "state_bytes": seat.state_bytes,
+            "snapshot_bytes": seat.snapshot_bytes,
             "activation_bytes": seat.activation_bytes,
             "overhead_bytes": seat.overhead_bytes,
             "need_bytes": seat.need_bytes,

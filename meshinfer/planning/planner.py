@@ -15,6 +15,7 @@ use of memory. Further rules:
   `cost.HYSTERESIS`: all its nodes wait for the slowest link of the moment, many times per token.
 - Activations are exact unless the operator allows more. With `auto`, they are encoded only if J falls by more than
   `cost.HYSTERESIS`.
+- Stages leave room for snapshots, unless the model then does not fit, or J falls by more than `cost.HYSTERESIS` without them.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
 - Memory that a node's card reports as promised counts as used. To repair or replace an instance, the caller passes a
   topology in which the memory of its seats is free.
@@ -52,6 +53,7 @@ from meshinfer.planning.placement_check import (
 from meshinfer.planning.placement_search import Pipeline, quickest_with_groups
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.problem import Problem
+from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.unused_nodes import (
     MAX_REFUSALS_PER_NODE,
@@ -108,10 +110,33 @@ def plan(
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
     topology = _limited(topology, constraints)
+    search = partial(_search, topology, card, workload, constraints, may_fetch, prefill_chunk_tokens, running)
+    if not card.needs_snapshots:
+        return search(0)
+    roomy = search(USUAL_SNAPSHOTS)
+    if roomy.plans and all(each.constraint != "memory" for each in roomy.refusals):  # every node holds it alone
+        return roomy
+    tight = search(0)
+    if not roomy.plans or not tight.plans:
+        return roomy if roomy.plans else tight
+    return tight if worth_moving(roomy.plans[0].objective_seconds, tight.plans[0].objective_seconds) else roomy
+
+
+def _search(
+    topology: Topology,
+    card: ModelCard,
+    workload: Workload,
+    constraints: Constraints,
+    may_fetch: bool,
+    prefill_chunk_tokens: int,
+    running: Placement | None,
+    snapshots: int,
+) -> Preview:
+    """`plan` for one encoding of activations, with room for this number of snapshots in every stage."""
     nodes, refusals = _eligible(topology, card, constraints, may_fetch)
     if not nodes:
         return Preview((), tuple(refusals))
-    problem = Problem(topology, card, workload, constraints, nodes, prefill_chunk_tokens)
+    problem = Problem(topology, card, workload, constraints, nodes, prefill_chunk_tokens, snapshots=snapshots)
     too_small = [too_small_alone(problem, node) for node in too_small_nodes(problem)[:MAX_REFUSALS_PER_NODE]]
     # If the operator has set the layers, `fit` has nothing left to choose, so J decides.
     # A pipeline is not faster over MLX's ring, so only a user chooses that (`_with_groups`).

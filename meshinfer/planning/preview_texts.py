@@ -459,10 +459,14 @@ def seats_too_large(topology: Topology, memory: Sequence[SeatMemory]) -> str:
 def _parts(memory: Sequence[SeatMemory]) -> str:
     """`412 MiB in all (weights 114 MiB, …)`."""
     stages = f" as {len(memory)} stages" if len(memory) > 1 else ""
+    states, snapshots = sum(seat.state_bytes for seat in memory), sum(seat.snapshot_bytes for seat in memory)
+    apart = "".join(
+        f"{what} {format_bytes(size)}, " for what, size in (("state", states), ("snapshots", snapshots)) if size
+    )
     return (
         f"{format_bytes(sum(seat.need_bytes for seat in memory))} in all{stages} "
         f"(weights {format_bytes(sum(seat.weight_bytes for seat in memory))}, "
-        f"cache {format_bytes(sum(seat.cache_bytes for seat in memory))}, "
+        f"cache {format_bytes(sum(seat.cache_bytes for seat in memory) - states - snapshots)}, {apart}"
         f"prefill {format_bytes(sum(seat.activation_bytes for seat in memory))}, "
         f"runners {format_bytes(sum(seat.overhead_bytes for seat in memory))})"
     )

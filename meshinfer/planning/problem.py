@@ -42,6 +42,7 @@ class Problem:
         prefill_chunk_tokens: as in the nodes' settings.
         channel: for the all-reduce of tensor groups; also of a pipeline over MLX's ring.
         micro_batches: number of micro-batches in flight for which J is computed.
+        snapshots: number of snapshots for which every stage leaves room.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Problem:
         prefill_chunk_tokens: int,
         channel: ChannelKind = DIRECT,
         micro_batches: int = 1,
+        snapshots: int = 0,
     ) -> None:
         self.topology = topology
         self.card = card
@@ -64,7 +66,8 @@ class Problem:
         self.index_of = {node.node_id: index for index, node in enumerate(nodes)}
         asked = constraints.activations
         self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
-        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches
+        terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots
+        self._snapshots = snapshots
         self.stage_hosts = StageHosts(card, workload, *terms)
         self.terms = self.stage_hosts.terms
         self.strategy = constraints.strategy
@@ -86,7 +89,7 @@ class Problem:
 
     def _varied(self, channel: ChannelKind, micro_batches: int) -> Problem:
         given = self.topology, self.card, self.workload, self._constraints, self.nodes, self.prefill_chunk_tokens
-        varied = Problem(*given, channel, micro_batches)
+        varied = Problem(*given, channel, micro_batches, self._snapshots)
         # Neither nodes nor links depend on what varies.
         varied._traits, varied._links = self._traits, self._links
         return varied
@@ -202,6 +205,7 @@ class Problem:
             seats=tuple(seats),
             draft=draft_of(self.card),
             activations=self.activations if len(stages) > 1 else "exact",
+            snapshots=self._snapshots,
         )
 
 

@@ -127,11 +127,13 @@ class StageHosts:
         prefill_chunk_tokens: int,
         activations: ActivationEncoding = "exact",
         micro_batches: int = 1,
+        snapshots: int = 0,
     ) -> None:
         self.terms = ObjectiveTerms.of(workload, prefill_chunk_tokens, micro_batches)
         self.bounds = tuple(bounds)
         self._card = card
         self._workload = workload
+        self._snapshots = snapshots
         self._prefill_chunk_tokens = prefill_chunk_tokens
         self._activations: ActivationEncoding = activations
         self._works: dict[int, ModelWork] = {}
@@ -156,6 +158,7 @@ class StageHosts:
                 traits.arithmetic,
                 self._prefill_chunk_tokens,
                 ranks,
+                self._snapshots,
             )
         return NodeCapacity(self._needs[key], traits.overhead_bytes, traits.free_bytes)
 

@@ -72,6 +72,9 @@ class Placement:
     """A user chose its nodes, layers, strategy or objective, so it is not moved for speed. Not part of the id."""
     engine: EngineName = DEFAULT_ENGINE
     """The engine that runs every seat."""
+    snapshots: Annotated[int, between(0, 2**16)] = field(default=0, compare=False)
+    """Snapshots of recurrent states and sliding windows for which every seat has memory beside the pool. The planner sets it
+    from the free memory (`planning.snapshots`). Not part of the id."""
 
     @cached_property
     def placement_id(self) -> PlacementId:

@@ -34,6 +34,10 @@ def engine_kind(kind: str, arithmetic: bool | Arithmetic) -> str:
     return "float32" if arithmetic.converts_weights and kind in FLOAT_KINDS else kind
 
 
+RECURRENCES = ("delta", "ssm", "conv", "scan")
+"""What recurrent layers compute besides matrix products: the gated delta rule (Qwen 3.5, Kimi Linear), the scan of Mamba-2
+(Nemotron-H, Granite 4), only a short convolution (LFM2), or another scan, token by token (Mamba-1, RWKV)."""
+
 LEAST_RATE = 1e-3
 Rate = Annotated[float, between(LEAST_RATE, 1e18)]
 Seconds = Annotated[float, between(0, 3600)]

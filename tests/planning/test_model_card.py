@@ -73,4 +73,4 @@ def test_caches_grow_in_blocks_up_to_the_window_and_include_fixed_state():
     assert card.cache_bytes(0, 1, 1, 1, False) == 10 * CACHE_BLOCK_TOKENS * 2
     assert card.cache_bytes(0, 1, 257, 1, True) == 10 * 2 * CACHE_BLOCK_TOKENS * 4
     assert card.cache_bytes(1, 2, 5000, 3, False) == 10 * 100 * 3 * 2
-    assert card.cache_bytes(2, 3, 5000, 2, False) == 77 * 2 * 2
+    assert card.cache_bytes(2, 3, 5000, 2, False) == 77 * 2 * 4

@@ -22,6 +22,7 @@ _SEAT_KEYS = frozenset(("node_id", "start", "end", "rank", "ranks"))
 def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields = msgspec.to_builtins(placement)
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
+    fields.pop("snapshots", None)  # follows from the free memory when it is posted
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
     if fields.get("engine") == "mlx":

@@ -18,6 +18,7 @@ import io
 import itertools
 import math
 import re
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
@@ -43,13 +44,17 @@ from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
-from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.model_card import CARD_REVISION, LayerCard, ModelCard, TensorBytes
 
 _PROBE_TOKENS = 3
 _GROWTH_TOKENS = 1024
 """More than the windows of caches that are not mlx-lm's usual ones (128 in DeepSeek-V4.1)."""
 _SCAN_FLOPS = 6
 """FLOPs of a state-space scan per token and element of its state: a product and a sum for decay, input and output."""
+_SHARED_RECURRENCES = {"gated_delta_update": "delta", "ssm_update": "ssm"}
+"""The functions of mlx-lm that many models share, and for which there are fused kernels."""
+_WIDEST_CONVOLUTION = 8
+"""In tokens. The state of a convolution is its last inputs: [batch, tokens, channels]."""
 _NOT_SHARDED = frozenset({"muse_spark"})
 """Models whose `shard` does not suit tensor groups: their weights are read as a whole first."""
 _LEAST_PART_BYTES = 8 * KIB
@@ -119,6 +124,7 @@ def describe_with_uses(
         embedding_row=_per(_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
+        revision=CARD_REVISION,
     )
     divided = _divided_tensors(model, tensors, card.tensor_degrees)
     sizes = (tensors[tensor].nbytes for tensor in divided if uses[tensor] >= 0)
@@ -283,27 +289,59 @@ def _layer_cards(
     costs = [cost for cost in known if cost] if all(known) else _measured_costs(model)
     charged: set[int] = set()
     cards: list[LayerCard] = []
+    latest: dict[tuple[object, ...], _CacheCost] = {}
     for wiring, layer, arrays in zip(structure.layers, layers_of(model), weights, strict=True):
         # A cache that several layers share counts for the first one. They are always in the same stage.
         new = [index for index in wiring.cache_indices if index not in charged]
         charged.update(new)
         cost = sum((costs[index] for index in new), start=_CacheCost())
         seen = sum((costs[index] for index in wiring.cache_indices), start=_CacheCost())
+        # Some layers get keys and values as arguments (Gemma 4): those of the latest layer with the same kind of attention.
+        if kind := _attention_kind(layer):
+            seen = latest[kind] = seen if seen.per_token else latest.get(kind, seen)
         work = _work(layer, _visited_experts(text), conversions)
         cards.append(
             LayerCard(
                 _bytes(arrays, conversions),
                 cost.per_token,
-                cost.tokens_limit,
+                cost.tokens_limit if cost.per_token else seen.tokens_limit,
                 cost.state,
                 flops_per_token=2 * work.visited_elements + _SCAN_FLOPS * seen.state,
                 attention_flops_per_pair=2 * heads * (seen.widths + latent) if seen.widths else 0,
                 experts=work.experts,
                 experts_per_token=work.experts_per_token,
                 expert=work.expert,
+                recurrence=_recurrence(layer, [cache[index] for index in new]) if cost.state else "",
+                shared_kv_elements_per_token=seen.per_token - cost.per_token,
             )
         )
     return tuple(cards)
+
+
+def _attention_kind(layer: nn.Module) -> tuple[object, ...]:
+    """What is equal in layers that can share keys and values. Empty for a layer without a projection of queries."""
+    queries = [
+        module["weight"].shape
+        for path, module in layer.named_modules()
+        if path.endswith(".q_proj") and "weight" in module
+    ]
+    return (queries[0][0], getattr(layer, "layer_type", None)) if queries else ()
+
+
+def _recurrence(layer: nn.Module, own_caches: Sequence[Any]) -> str:
+    """See `LayerCard.recurrence`. It follows from the shapes of the states, and from what the layer's code has imported."""
+    parts = [
+        part for entry in own_caches for part in (entry.caches if isinstance(entry, caches.CacheList) else [entry])
+    ]
+    states = [array for part in parts if isinstance(part, caches.ArraysCache) for array in arrays_in(part.cache)]
+    if not states:
+        return "none"
+    states = [state for state in states if state.ndim < 3 or state.shape[-2] >= _WIDEST_CONVOLUTION]
+    if any(state.ndim == 4 for state in states):  # a matrix for each head
+        classes = {base for module in layer.modules() for base in type(module).__mro__}
+        names = {name for each in classes for name in getattr(sys.modules.get(each.__module__), "__dict__", ())}
+        return next((kind for name, kind in _SHARED_RECURRENCES.items() if name in names), "scan")
+    return "scan" if states else "conv"
 
 
 @dataclass(frozen=True, slots=True)
