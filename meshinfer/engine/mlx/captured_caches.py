@@ -24,6 +24,7 @@ from mlx_lm.models.cache import ArraysCache, BatchKVCache, BatchRotatingKVCache,
 
 from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, write_back
 from meshinfer.engine.mlx.kv_cache import parts_of
+from meshinfer.engine.mlx.kv_format import read_in_format, stored_in_format
 from meshinfer.engine.mlx.stage import Cache
 from meshinfer.engine.mlx.structure import KNOWN_CACHES
 
@@ -192,6 +193,7 @@ class _KeysStandIn(KNOWN_CACHES):
             raise CannotCapture("it makes a mask after it has written the cache")
         return self._cursor.mask(window_size)
 
+    @stored_in_format
     def update_and_fetch(self, keys: mx.array, values: mx.array) -> tuple[mx.array, mx.array]:
         if self.written:
             raise CannotCapture("it writes a cache twice")
@@ -202,6 +204,7 @@ class _KeysStandIn(KNOWN_CACHES):
         self.offset = self.offset + 1
         return self.written
 
+    @read_in_format
     def keys_and_values(self) -> tuple[mx.array, mx.array]:
         if not self.written:
             raise CannotCapture("it reads a cache before it writes it")

@@ -94,6 +94,26 @@ def test_shadows_are_captured(name, layer):
     assert compare(Stage(make_model(name), layer, layer + 1)) == [False] + [True] * 5
 
 
+@pytest.mark.parametrize("kv_format", ["f16", "q8"])
+@pytest.mark.parametrize(("name", "layers"), [("gemma3_text", (1, 2)), ("gemma3n", (0, 6)), ("gpt_oss", (0, 6))])
+def test_every_kv_format_is_captured(name, layers, kv_format):
+    stage = Stage(make_model(name), *layers)
+    stage.kv_format = kv_format
+    assert compare(stage) == [False] + [True] * 5
+
+
+@pytest.mark.parametrize(
+    ("name", "sizes"),
+    [
+        ("qwen3_next", {"linear_key_head_dim": 256, "linear_value_head_dim": 128}),
+        ("nemotron_h", {"mamba_head_dim": 128, "ssm_state_size": 256}),
+    ],
+)
+def test_large_states_are_updated_in_place(name, sizes):
+    """They would be refused otherwise."""
+    assert compare(Stage(make_model(name, **sizes), 0, 3)) == [False] + [True] * 5
+
+
 def test_a_window_grows_in_usual_steps_until_it_wraps(monkeypatch):
     monkeypatch.setattr(BatchRotatingKVCache, "step", 3)
     assert compare(Stage(make_model("gemma3_text"), 0, 7), [1], steps=9) == [False, True, True, False] + [True] * 5

@@ -1,7 +1,7 @@
 // MLX's gated delta rule and depthwise convolutions. `engine/mlx/recurrent.py` makes models call the first.
 #include "recurrent.h"
 
-#include "mlx/backend/common/utils.h"
+#include "capture.h"
 #include "operation.h"
 #include "threads.h"
 
@@ -25,10 +25,8 @@ class Recurrence : public Operation {
   void eval_cpu(const std::vector<array>& in, std::vector<array>& outputs) override {
     array &out = outputs[0], &state = outputs[1];
     out.set_data(mx::allocator::malloc(out.nbytes()));
-    if (!state.data_shared_ptr()) {  // a captured step may have given it the memory of the old state
-      if (mx::is_donatable(in[0], state)) state.copy_shared_buffer(in[0]);
-      else state.set_data(mx::allocator::malloc(state.nbytes()));
-    }
+    if (may_overwrite(in[0])) state.copy_shared_buffer(in[0]);
+    else state.set_data(mx::allocator::malloc(state.nbytes()));
     mx::cpu::get_command_encoder(stream()).dispatch(task(in, out, state));
   }
 
