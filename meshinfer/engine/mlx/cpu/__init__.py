@@ -11,10 +11,10 @@ MLX's function of the same name.
 | `blocks.h` | the quantised types of GGUF files |
 | `rounded.h` | inputs as 16-bit integers, and each processor's instructions for their products |
 | `packed.h`, `block_inputs.h`, `integer_panels.h` | products with quantised weights: two for decode steps, one for prompts |
-| `linear.h`, `attention.h`, `elementwise.h`, `recurrent.h` | the arithmetic, without MLX |
+| `linear.h`, `attention.h`, `elementwise.h`, `activations.h`, `recurrent.h` | the arithmetic, without MLX |
 | `threads.h` | the thread pool |
 | `operation.h` | an operation as MLX schedules it |
-| `products.cpp`, `fast.cpp`, `recurrent.cpp`, `blas.cpp`, `tasks.cpp` | the functions of MLX that are replaced |
+| `products.cpp`, `fast.cpp`, `recurrent.cpp`, `activations.cpp`, `blas.cpp`, `tasks.cpp` | the functions of MLX that are replaced |
 | `capture.cpp`, `captured_graph.py` | running the operations of a graph again, on new inputs |
 | `build.py` | compiles the library for this processor, once |
 | `library.py` | loads it |
