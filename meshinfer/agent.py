@@ -33,6 +33,7 @@ from meshinfer.base.ticks import begin_ticks, sleep_to_tick
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard, build_version
+from meshinfer.models.formats.extras import installed_extras
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver, running_pulls
 from meshinfer.models.renewal import keep_renewed
@@ -466,6 +467,7 @@ def _first_card(
         keeps_weights=machine.keeps_weights,
         tensor_groups=True,
         encodes_activations=True,
+        extras=installed_extras(),
         load=0.0,
         models=_shown(store.held()),
         versions=announced_versions(store, parts),
@@ -508,7 +510,7 @@ async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Ser
 async def _refresh_card(
     own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
 ) -> None:
-    """Keep the card up to date with changes outside this process: models on disk, and the machine's load."""
+    """Keep the card up to date with changes outside this process: models on disk, extras, and the machine's load."""
     known = own_card.card.models
     others, polled_at = OthersLoad(), trio.current_time()
     while True:
@@ -527,7 +529,7 @@ async def _refresh_card(
         own_card.update(parts=here, rank_parts=of_ranks, transfers=shown, versions=versions, **models)
         in_use = {placement.model_digest for placement in own_card.card.placements}
         disk_free_bytes = quantise(await trio.to_thread.run_sync(parts.free_bytes, in_use))
-        own_card.update(disk_free_bytes=int(disk_free_bytes))
+        own_card.update(disk_free_bytes=int(disk_free_bytes), extras=await trio.to_thread.run_sync(installed_extras))
         if trio.current_time() >= polled_at + LOOK_SECONDS:
             polled_at = trio.current_time()
             load = await trio.to_thread.run_sync(others.look)

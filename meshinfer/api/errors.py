@@ -88,6 +88,7 @@ _STATUS = {
     "unsupported_parameter": 400,
     "context_length_exceeded": 400,
     "no_chat_template": 400,
+    "missing_extra": 400,
     "previous_response_not_found": 400,
     "invalid_api_key": 401,
     "forbidden": 403,

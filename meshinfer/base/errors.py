@@ -44,6 +44,12 @@ class NoChatTemplate(BadInput):
     code = "no_chat_template"
 
 
+class MissingExtra(BadInput):
+    """The model needs an optional extra of meshinfer that this node lacks."""
+
+    code = "missing_extra"
+
+
 class UnknownModel(MeshinferError):
     """No live node has this model, and it cannot be downloaded automatically."""
 
@@ -118,6 +124,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
         MeshinferError,
         BadInput,
         NoChatTemplate,
+        MissingExtra,
         UnknownModel,
         UnknownInstance,
         NoRoom,

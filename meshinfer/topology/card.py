@@ -232,6 +232,8 @@ class NodeCard:
     """On the node of a machine's further GPU: the node that has started it. They share a disk, and fail together."""
     engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = field(default=(DEFAULT_ENGINE,), kw_only=True)
     """The engines that its runners can use."""
+    extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = field(default=(), kw_only=True)
+    """The optional extras of meshinfer that are installed there. Some models need one (`ModelCard.extra`)."""
 
     @property
     def machine_id(self) -> str:

@@ -131,6 +131,7 @@ class Topology:
                     *(
                         () if card.engines == (DEFAULT_ENGINE,) else (card.engines,)
                     ),  # earlier releases agree on the rest
+                    *card.extras,
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )

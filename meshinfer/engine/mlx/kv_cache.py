@@ -27,6 +27,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Cache, Stage, state_of
 from meshinfer.engine.mlx.structure import KNOWN_CACHES, arrays_in
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.wire.steps import CacheOperation
 
 
@@ -489,9 +490,9 @@ def _filter(cache: Any, rows: Sequence[int]) -> None:
 
 
 def _can_extract_rows(cache: Any) -> bool:
-    """Whether rows can be extracted: only from known classes of mlx-lm, and only if all their arrays are filled."""
+    """Whether rows can be extracted: only from known classes, and only if all their arrays are filled."""
     return all(
-        (type(part) in _PLAIN and not part.empty())
+        (type(part) in (*_PLAIN, WrappedCache) and not part.empty())
         or (type(part) is caches.ArraysCache and all(array is not None for array in part.cache))
         for part in parts_of(cache)
     )

@@ -32,7 +32,7 @@ from mlx import nn
 from mlx.utils import tree_flatten
 from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
-from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.gguf.layers import BLOCKS, convert_blocks, use_blocks, without_unused
@@ -49,8 +49,10 @@ from meshinfer.engine.mlx.tensor_uses import (
     tensors_behind,
     unchanged_tensors,
 )
+from meshinfer.engine.mlx.vlm.loading import load_text_model
 from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
@@ -210,7 +212,10 @@ def check_runs(directory: Path) -> None:
 
 
 def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, dict[str, Any]]:
-    """Let mlx-lm build the model in `chosen`, which stands for `directory`."""
+    """Let mlx-lm build the model in `chosen`, which stands for `directory`. Some model types come from mlx-vlm."""
+    config = read_json(chosen / CONFIG)
+    if needed_extra(config):
+        return load_text_model(chosen, config, with_weights=strict), config
     printed = io.StringIO()
     try:
         with redirect_stdout(printed):
@@ -317,6 +322,8 @@ def vocabulary_of(model: nn.Module, structure: Structure) -> int:
 def _check_config(directory: Path, config: dict[str, Any], names: list[str]) -> None:
     try:
         check_config(config, where=str(directory), names=names, trusts_code=True)
+    except MissingExtra:
+        raise
     except BadInput as error:
         # The store checked this config when it took the model in. So it was changed since, or mlx-lm has another
         # version.

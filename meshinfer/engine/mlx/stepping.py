@@ -37,6 +37,8 @@ from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
 from meshinfer.engine.mlx.tensor_group import Exchange
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
+from meshinfer.engine.mlx.vlm.model import TextModel
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
@@ -80,7 +82,8 @@ class Stepper(PipelineStage):
         self._gpu = GpuSteps(stage, has_results=self.leads, is_rank=seat.group is not None) if uses_gpu_path() else None
         """None on the CPU path."""
         # In a tensor group, all-reduces run while the graph is built.
-        self._builds_ahead = self._gpu is None and seat.group is None
+        # mlx-vlm's caches cannot be restored in place.
+        self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, TextModel)
         self._captured = CapturedSteps(stage, has_results=self.leads)
 
     @property
@@ -309,6 +312,8 @@ def as_tensors(arrays: Sequence[mx.array]) -> tuple[Tensor, ...]:
 def _sizes(cache: Any) -> list[CacheSize]:
     if isinstance(cache, CacheList):
         return [size for part in cache.caches for size in _sizes(part)]
+    if isinstance(cache, WrappedCache):  # recurrent states are float32
+        return [CacheSize(cache.elements.per_token * cache.element_bytes, state_bytes=4 * cache.elements.fixed)]
     if isinstance(cache, ArraysCache):
         return [CacheSize(state_bytes=sum(one.nbytes // one.shape[0] for one in cache.cache if one is not None))]
     if not isinstance(cache, KVCache | BatchKVCache | RotatingKVCache | BatchRotatingKVCache) or cache.keys is None:

@@ -65,14 +65,14 @@ def _ungrouped(path: Path, loaded: Mapping[str, mx.array]) -> dict[str, mx.array
         return {}
     tensors = {tensor.begin: tensor for tensor in stored.divided.get(path.name, ())}
     found: dict[str, mx.array] = {}
-    for name, begin, _ in _places(path):
+    for name, begin, _ in tensor_places(path):
         if tensor := tensors.get(begin):
             parts = loaded[name].reshape(tensor.parts, tensor.blocks, -1)
             found[name] = parts.swapaxes(0, 1).reshape(loaded[name].shape)
     return found
 
 
-def _places(path: Path) -> Iterator[tuple[str, int, int]]:
+def tensor_places(path: Path) -> Iterator[tuple[str, int, int]]:
     """Name, begin and end of each tensor in a file."""
     start = 8 + len(read_header(path)[1])
     for tensor in read_tensor_headers(path):
@@ -148,7 +148,7 @@ class PartialFiles:
         spans: dict[FileTensor, list[tuple[int, int]]] = {}
         for file in {file for group in needed for file, _ in group}:
             grouped = {tensor.begin: tensor for tensor in self._divided.get(file, ())}
-            for name, begin, end in _places(directory / file):
+            for name, begin, end in tensor_places(directory / file):
                 division, tensor = divided.get((file, name)), grouped.get(begin)
                 spans[file, name] = [(begin, end)]
                 if division and tensor and tensor.blocks == division.blocks:

@@ -16,6 +16,7 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.extras import check_extra, needed_extra
 from meshinfer.models.formats.filenames import (
     CONFIG,
     TEMPLATES,
@@ -34,8 +35,8 @@ _MODEL_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 """Restricted because it becomes part of a file name."""
 
 
-def check_model(directory: Path, *, trusts_code: bool = False) -> None:
-    """Check that config, tokenizer and weights are complete.
+def check_model(directory: Path, *, trusts_code: bool = False, runs_here: bool = True) -> None:
+    """Check that config, tokenizer and weights are complete. For `runs_here`, see `check_config`.
 
     Raises:
         BadInput: mlx-lm cannot run this: there is no config or tokenizer, the weights are only pickled, or the model
@@ -47,7 +48,9 @@ def check_model(directory: Path, *, trusts_code: bool = False) -> None:
         raise BadInput(
             f"{directory} has no {CONFIG}", expected="an mlx-lm directory", do="name the directory that holds it"
         )
-    check_config(read_json(directory / CONFIG), where=str(directory), names=names, trusts_code=trusts_code)
+    check_config(
+        read_json(directory / CONFIG), str(directory), names=names, trusts_code=trusts_code, runs_here=runs_here
+    )
     check_names(names, where=str(directory))
     find_weight_files(directory)
 
@@ -74,11 +77,19 @@ def check_names(names: list[str], where: str) -> None:
         )
 
 
-def check_config(config: dict[str, Any], where: str, *, names: Collection[str] = (), trusts_code: bool = False) -> None:
-    """Check that mlx-lm implements the architecture, or that one of the model's files (`names`) does.
+def check_config(
+    config: dict[str, Any],
+    where: str,
+    *,
+    names: Collection[str] = (),
+    trusts_code: bool = False,
+    runs_here: bool = True,
+) -> None:
+    """Check that mlx-lm, an extra or one of the model's files (`names`) implements the architecture.
 
     Raises:
-        BadInput: neither does, or the file does and `trusts_code` is false.
+        BadInput: none does, or the file does and `trusts_code` is false.
+        MissingExtra: an extra does, it is not installed, and `runs_here` is true.
     """
     model_type = config.get("model_type")
     check_code(config, where, names, trusts_code=trusts_code)
@@ -87,7 +98,10 @@ def check_config(config: dict[str, Any], where: str, *, names: Collection[str] =
             f"{where} names no model_type in its {CONFIG} (it names the model type {model_type!r:.80})",
             expected="an mlx-lm model",
         )
-    if not names_code(config) and not is_supported(model_type):
+    if needed_extra(config):
+        if runs_here:
+            check_extra(config, where)
+    elif not names_code(config) and not is_supported(model_type):
         remote = "; its repository has code for PyTorch only (auto_map)" if config.get("auto_map") else ""
         raise BadInput(
             f"{where} names the model type {model_type[:64]!r}, which mlx-lm does not implement{remote}",

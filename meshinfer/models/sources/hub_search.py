@@ -14,6 +14,7 @@ from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import parse_model_id
+from meshinfer.models.formats.extras import VLM_FAMILIES
 from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
 from meshinfer.models.formats.runnable import is_supported
@@ -108,7 +109,8 @@ def _type_problem(model: ModelInfo) -> str:
             if architecture in GGUF_ARCHITECTURES
             else f"GGUF files of the architecture {architecture} are not supported"
         )
-    return "" if not model_type or is_supported(model_type) else f"the model type {model_type} is not supported"
+    runs = not model_type or is_supported(model_type) or model_type in VLM_FAMILIES  # a pull offers the extra
+    return "" if runs else f"the model type {model_type} is not supported"
 
 
 def _text(summary: Any, name: str) -> str:

@@ -136,7 +136,7 @@ def _in_repository(owner: str, name: str, directory: Path, program: str) -> list
         with suppress(MeshinferError):
             names = [path.name for path in directory.iterdir() if path.is_file()]
             check_names(names, name)
-            check_config(read_json(directory / CONFIG), name, names=names, trusts_code=True)
+            check_config(read_json(directory / CONFIG), name, names=names, trusts_code=True, runs_here=False)
             size_bytes = sum(path.stat().st_size for path in named_files(directory))
             is_whole = not missing_shards([each for each in names if is_weights(each)]) or "model.safetensors" in names
             problem = "" if is_whole else "its download is incomplete"

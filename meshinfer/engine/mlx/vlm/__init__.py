@@ -1,0 +1,1 @@
+"""Models whose layers come from mlx-vlm, an optional library. Only their language models are used."""

@@ -1,0 +1,80 @@
+"""Lets mlx-vlm build a model with lazy parameters, and returns its language model (`engine.mlx.vlm.model`)."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import mlx.core as mx
+
+from meshinfer.engine.mlx.recurrent import fuse_recurrences
+from meshinfer.engine.mlx.tensor_uses import recorded_tensors
+from meshinfer.engine.mlx.vlm.mapped import MappedFiles
+from meshinfer.engine.mlx.vlm.model import TextModel
+from meshinfer.models.formats.extras import VLM_FAMILIES
+
+_IMPORTED_LATE = ("fp8", "models.qwen4_exp.ple_storage", "models.qwen3_5.gated_delta", "models.gated_delta")
+"""Modules that mlx-vlm imports inside functions, or only for some models."""
+
+
+def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool = True) -> TextModel:
+    """Build the model in `directory`, a temporary directory of links. Reads no tensor.
+
+    Without weights its parameters are random. mlx-vlm's errors pass through.
+    """
+    (directory / "offload_index.json").unlink(missing_ok=True)  # with it, mlx-vlm would accept missing tensors
+    utils = _import_for(config)
+    with recorded_tensors() as tensors:
+        whole = utils.load_model(directory, lazy=True) if with_weights else build_model(config)
+    family = importlib.import_module(f"{__package__}.{VLM_FAMILIES[config['model_type']]}")
+    model: TextModel = family.Model(whole.language_model, MappedFiles(directory, tensors))
+    model.eval()
+    return model
+
+
+def build_model(config: Mapping[str, Any]) -> Any:
+    """The whole model as mlx-vlm has it, with lazy random weights."""
+    utils = _import_for(config)
+    settings = {"text_config": {}, "vision_config": {}} | copy.deepcopy(dict(config))
+    package, _ = utils.get_model_and_args(settings)
+    arguments = utils.update_module_configs(
+        package.ModelConfig.from_dict(settings), package, settings, ["text", "vision"]
+    )
+    return package.Model(arguments)
+
+
+def _import_for(config: Mapping[str, Any]) -> Any:
+    """Import mlx-vlm's code for a model, and adapt it to the engine. Returns `mlx_vlm.utils`."""
+    importlib.invalidate_caches()  # it may have been installed after this process started
+    utils: Any = importlib.import_module("mlx_vlm.utils")
+    utils.get_model_and_args(config)
+    for name in _IMPORTED_LATE:
+        importlib.import_module(f"mlx_vlm.{name}")
+    for name, module in list(sys.modules.items()):
+        if name.startswith("mlx_vlm.") and vars(module).get("mx") is mx:
+            vars(module)["mx"] = _LAZY_MLX
+    fuse_recurrences()
+    return utils
+
+
+def _lazy_mlx() -> ModuleType:
+    """`mlx.core` without `eval` and `async_eval`.
+
+    mlx-vlm calls them while it loads and in the middle of steps. The engine builds graphs to learn a model's structure, and
+    these calls would then read the weights of all layers, even those that this node has not fetched.
+    """
+
+    def skip(*_arrays: Any) -> None:
+        pass
+
+    module = ModuleType(mx.__name__)
+    vars(module).update(eval=skip, async_eval=skip, __getattr__=lambda name: getattr(mx, name))  # pyright: ignore[reportUnknownLambdaType]
+    return module
+
+
+_LAZY_MLX = _lazy_mlx()

@@ -1,0 +1,79 @@
+"""The form in which the engine gets mlx-vlm's language models: that of mlx-lm's, with layers that need nothing from each other.
+
+mlx-vlm's own loops cannot be split by `engine.mlx.stage`. They bypass the layers' `__call__` in decode steps, keep positions in
+the model, share one cache among all layers, or visit layers several times. So each family has a short loop here:
+
+    tokens ─ embed ─▶ carried ─ Block ─▶ carried ─ Block ─▶ … ─ logits
+                                  └──── handoff ────┘
+
+A block gets positions and masks from its own cache. What else it passes on is in a `Handoff`. That is no array, so
+`engine.mlx.structure` finds no cut point behind a block that returns one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
+
+Handoff = SimpleNamespace
+
+
+class Block(nn.Module):
+    """One of mlx-vlm's layers. With `hands_on`, later layers need its `Handoff`."""
+
+    passes = 1
+    """How often the layer runs for each token."""
+
+    def __init__(self, layer: Any, *, hands_on: bool = False) -> None:
+        super().__init__()
+        self.layer: Any = layer
+        self.hands_on = hands_on
+
+    def make_cache(self) -> WrappedCache:
+        raise NotImplementedError
+
+    def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:
+        """Returns the carried arrays for the next block. `cache.offset` is the position of the first token."""
+        raise NotImplementedError
+
+    def __call__(self, *carried: mx.array, tokens: mx.array, cache: WrappedCache, handoff: Handoff | None) -> Any:
+        handoff = Handoff() if handoff is None else handoff
+        outputs = self.run(carried, tokens, cache, handoff)
+        cache.offset += tokens.shape[1]
+        cache.element_bytes = outputs[0].dtype.size
+        return *outputs, handoff if self.hands_on else None
+
+
+class TextModel(nn.Module):
+    """A language model. It holds only the modules that text needs, so a vision tower is never fetched or read."""
+
+    def __init__(self, layers: Sequence[Block]) -> None:
+        super().__init__()
+        self.layers = list(layers)
+
+    def embed(self, tokens: mx.array) -> Sequence[mx.array]:
+        """The carried arrays for the first block."""
+        raise NotImplementedError
+
+    def logits(self, carried: Sequence[mx.array]) -> mx.array:
+        raise NotImplementedError
+
+    def make_cache(self) -> list[WrappedCache]:
+        return [block.make_cache() for block in self.layers]
+
+    def __call__(self, tokens: mx.array, cache: Sequence[WrappedCache] | None = None) -> mx.array:
+        carried, handoff = self.embed(tokens), None
+        for block, own in zip(self.layers, cache or self.make_cache(), strict=True):
+            *carried, handoff = block(*carried, tokens=tokens, cache=own, handoff=handoff)
+        return self.logits(carried)
+
+
+def streams(hidden: mx.array, count: int) -> mx.array:
+    """`count` copies of the residual stream, [batch, length, count, width], as hyper-connections start with."""
+    return mx.repeat(hidden[:, :, None], count, axis=2)

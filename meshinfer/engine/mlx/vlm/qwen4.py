@@ -1,0 +1,92 @@
+"""Qwen3.8-Flash-Next and Qwen 4: linear and sparse attention over four residual streams, and n-gram tables in one layer.
+
+The tables have 51 billion weights, of which a token needs 16 rows. So they stay on the disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import mlx.core as mx
+import numpy as np
+from mlx import nn
+
+from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
+from meshinfer.engine.mlx.vlm.mapped import MappedEmbedding, MappedFiles
+from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel
+
+_HASH_CONSTANTS = ("layer_multipliers", "ngram_heads_vocab_sizes", "ngram_heads_offsets")
+
+
+class Model(TextModel):
+    """Carries the streams side by side: [batch, length, streams × width]."""
+
+    def __init__(self, language: Any, files: MappedFiles) -> None:
+        super().__init__([_Block(language, index, files) for index in range(len(language.layers))])
+        self.streams: int = language.args.hc_count
+        self.embed_tokens, self.mixer = language.model.embed_tokens, language.model.hyper_connection_mixer
+        self.lm_head = None if language.args.tie_word_embeddings else language.lm_head
+
+    def embed(self, tokens: mx.array) -> Sequence[mx.array]:
+        return (mx.tile(self.embed_tokens(tokens), (1, 1, self.streams)),)
+
+    def logits(self, carried: Sequence[mx.array]) -> mx.array:
+        head = self.embed_tokens.as_linear if self.lm_head is None else self.lm_head
+        return head(self.mixer(carried[0]))
+
+
+class _Block(Block):
+    def __init__(self, language: Any, index: int, files: MappedFiles) -> None:
+        super().__init__(language.layers[index])
+        self.args = language.args
+        self.ngrams = _NgramTables(self.layer.ple.ple_embedding, files) if "ple" in self.layer else None
+
+    def make_cache(self) -> WrappedCache:
+        from mlx_vlm.models.cache import ArraysCache  # noqa: PLC0415
+        from mlx_vlm.models.qwen4_exp.language import QSAKVCache  # noqa: PLC0415
+
+        args = self.args
+        if not self.layer.is_linear:
+            # The indexer keeps a key and a position for each token, and a summary for each block of tokens.
+            index = args.indexer_head_dim + 2 + -(-args.indexer_head_dim // args.indexer_compress_ratio)
+            keys = args.num_key_value_heads * args.head_dim
+            return WrappedCache(QSAKVCache(), CacheElements(2 * keys + index, widths=2 * args.head_dim))
+        linear = self.layer.linear_attn
+        fixed = linear.value_dim * linear.head_k_dim + (linear.conv_kernel_size - 1) * linear.conv_dim
+        if self.ngrams:
+            fixed += self.layer.ple.short_conv_state_len * args.hc_count * args.hidden_size + 4 * args.ngram_size
+        return WrappedCache(ArraysCache(4 if self.ngrams else 2), CacheElements(fixed=fixed))
+
+    def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
+        hidden, length = carried[0], tokens.shape[1]
+        if self.ngrams:
+            hidden = self.ngrams.prepare(hidden)
+        positions = mx.broadcast_to(mx.arange(cache.offset, cache.offset + length), tokens.shape)
+        mask = None if self.layer.is_linear or length == 1 else "causal"
+        return (self.layer(hidden, tokens, mask, cache.inner, positions),)
+
+
+class _NgramTables:
+    """Lets a layer look up n-grams while the graph is built, without evaluating a parameter.
+
+    A parameter that is evaluated before its file has arrived would keep the zeros of the hole.
+    """
+
+    def __init__(self, embedding: Any, files: MappedFiles) -> None:
+        self._embedding = embedding
+        self._constants = {name: files.mapped(embedding[name]) for name in _HASH_CONSTANTS}
+        shards: list[nn.Module] = embedding.ngram_embedding.shards
+        shards[:] = [MappedEmbedding.of(shard, files) or shard for shard in shards]
+        self._resident = [shard for shard in shards if type(shard) in (nn.Embedding, nn.QuantizedEmbedding)]
+        """Those that are converted when they are loaded, as FP8 is. mlx-vlm itself maps unquantised ones."""
+
+    def prepare(self, hidden: mx.array) -> mx.array:
+        """Call this before each step. Returns the layer's input."""
+        for name, stored in self._constants.items():
+            if stored is not None:
+                least = 1 if name == "ngram_heads_vocab_sizes" else 0  # a divisor, also in a hole
+                vars(self._embedding)[name] = mx.array(np.maximum(stored, least))
+        # A step reads only some shards. With this dependency all are loaded and counted.
+        needed = [shard[name] for shard in self._resident for name in shard.parameters()]
+        return mx.depends(hidden, needed) if needed else hidden  # pyright: ignore[reportReturnType]

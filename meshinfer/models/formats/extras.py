@@ -1,0 +1,73 @@
+"""Which models need an optional extra of meshinfer, and whether this node has it.
+
+The only such extra is `vlm`: mlx-vlm, for model types that mlx-lm lacks (`engine.mlx.vlm`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from importlib import metadata
+from typing import Any
+
+from meshinfer.base.errors import BadInput, MissingExtra
+from meshinfer.models.formats.own_code import names_code
+
+VLM = "vlm"
+VLM_PACKAGE, VLM_VERSION = "mlx-vlm", "0.8.6"
+"""As in pyproject.toml. The engine calls its layers directly, so no other version counts as installed."""
+
+VLM_FAMILIES = {
+    "deepseek_v4": "deepseek_v4",
+    "deepseek_v41": "deepseek_v41",
+    "glm5_next": "glm5",
+    "inkling2": "inkling2",
+    "inkling2_loop": "inkling2",
+    "qwen4": "qwen4",
+    "qwen4_exp": "qwen4",
+    "qwen4_moe": "qwen4",
+    "qwen4_moe_text": "qwen4",
+    "qwen4_text": "qwen4",
+}
+"""For each model type, its module in `engine.mlx.vlm`."""
+
+
+def needed_extra(config: Mapping[str, Any]) -> str:
+    """The extra that the model with this config needs; "" if none."""
+    model_type = config.get("model_type")
+    if not isinstance(model_type, str) or model_type not in VLM_FAMILIES or names_code(config):
+        return ""
+    if model_type == "deepseek_v41" and not _setting(config, "engram_layer_ids"):
+        return ""  # mlx-lm runs it without its n-gram tables
+    return VLM
+
+
+def installed_extras() -> tuple[str, ...]:
+    """The extras of this environment. Reads the disk, so an installation counts at once."""
+    try:
+        return (VLM,) if metadata.version(VLM_PACKAGE) == VLM_VERSION else ()
+    except metadata.PackageNotFoundError:
+        return ()
+
+
+def check_extra(config: Mapping[str, Any], where: str) -> None:
+    """Check that this node can run a model that needs an extra.
+
+    Raises:
+        MissingExtra: the extra is not installed.
+        BadInput: the model has its n-gram tables in files that do not belong to a model.
+    """
+    if _setting(config, "ple_storage"):
+        raise BadInput(
+            f"{where} keeps its n-gram tables outside its weight files (ple_storage)",
+            do="take another conversion of it",
+        )
+    if VLM not in installed_extras():
+        raise MissingExtra(
+            f"{where} has the model type {config['model_type']}, which needs {VLM_PACKAGE} {VLM_VERSION}",
+            do=f"run `meshinfer install {VLM}` on this machine",
+        )
+
+
+def _setting(config: Mapping[str, Any], name: str) -> Any:
+    text = config.get("text_config")
+    return config.get(name) or (text.get(name) if isinstance(text, Mapping) else None)
