@@ -118,6 +118,7 @@ class IntegerPanels {
   static Kind kind_of(const Weights& w) {
     if (w.blocks != Blocks::none)
       return with_type(w.blocks, []<class Type>(Type*) { return kind<Type::WEIGHTS / Type::SCALES, !Type::ZERO>(unpack_blocks<Type>); });
+    if (w.is_fp4()) return kind<32, false>(unpack_packed<4, true>);
     const auto unpack = w.bits == 4 ? unpack_packed<4> : unpack_packed<8>;
     return w.group >= 64 ? kind<64, true>(unpack) : kind<32, true>(unpack);
   }
@@ -150,10 +151,10 @@ class IntegerPanels {
       }
   }
 
-  template <int BITS>
+  template <int BITS, bool IS_FP4 = false>
   static void unpack_packed(const Weights& w, int row, int from, int depth, Panel& to) {
     constexpr int COLUMNS = 32 * W / BITS;  // in a register
-    constexpr int OFFSET = BITS == 8 ? BYTE_OFFSET : 0;
+    constexpr int OFFSET = IS_FP4 ? MXFP4::ZERO : BITS == 8 ? BYTE_OFFSET : 0;
     const int last = w.rows - row - 1;
     const char* const values = w.values + row * w.pitch + (int64_t)from * BITS / 8;
     const char* const end = w.values + w.rows * w.pitch;
@@ -163,13 +164,14 @@ class IntegerPanels {
         Words q[W];
         if (end - at >= (W - 1) * w.pitch + 4 * W) {
           for (int r = 0; r < W; ++r) q[r] = load<Words>(at + r * w.pitch);
-          split<BITS, OFFSET>(q, first, to.words + k / IN_WORD);
+          split<BITS, OFFSET, IS_FP4>(q, first, to.words + k / IN_WORD);
         } else {  // the matrix ends here
           Words copy[W] = {};
           for (int r = 0; r < W && first + r <= last; ++r) std::memcpy(&copy[r], at + r * w.pitch, std::min(COLUMNS, depth - k) * BITS / 8);
-          split<BITS, OFFSET>(copy, first, to.words + k / IN_WORD);
+          split<BITS, OFFSET, IS_FP4>(copy, first, to.words + k / IN_WORD);
         }
       }
+    if constexpr (IS_FP4) return gather_groups<Format::fp4_scale>(w, w.scales, row, from, depth, to.scales);
     const auto gather = w.format == Format::f32 ? gather_groups<Format::f32> : w.format == Format::f16 ? gather_groups<Format::f16> : gather_groups<Format::bf16>;
     gather(w, w.scales, row, from, depth, to.scales), gather(w, w.biases, row, from, depth, to.least);
     if constexpr (OFFSET)
@@ -180,7 +182,7 @@ class IntegerPanels {
   // The scales or biases of a panel: one for each group, or for 64 columns of a larger one.
   template <Format F>
   static void gather_groups(const Weights& w, const char* numbers, int row, int from, int depth, float (*to)[ROWS]) {
-    constexpr int SIZE = F == Format::f32 ? 4 : 2;
+    constexpr int SIZE = bytes(F);
     const int64_t pitch = w.groups() * SIZE;
     const int rows = std::min(ROWS, w.rows - row), shift = __builtin_ctz(w.group), columns = std::min(w.group, 64);
     alignas(64) char stored[DEPTH / 32][ROWS * SIZE];
@@ -196,13 +198,14 @@ class IntegerPanels {
   }
 
   // COUNT words from each of COUNT rows, from the `first` on, become words of a panel.
-  template <int BITS, int ZERO, class V, int COUNT>
+  template <int BITS, int ZERO, bool IS_FP4 = false, class V, int COUNT>
   __attribute__((always_inline)) static void split(V (&q)[COUNT], int first, uint32_t (*to)[ROWS]) {
     using Elements = VectorOf<Element, IN_WORD * COUNT>::type;
     constexpr int EACH = 32 / IN_WORD / BITS;  // words of the panel that one of `q` gives
     transpose(q);
     const auto word = [&](int i) __attribute__((always_inline)) {
-      return (V)(((Elements)q[i / EACH] >> (Element)(i % EACH * BITS) & (Element)((1 << BITS) - 1)) - (Element)ZERO);
+      if constexpr (IS_FP4) return (V)((Elements)fp4_values(q[i / EACH], i % EACH) - (Element)ZERO);
+      else return (V)(((Elements)q[i / EACH] >> (Element)(i % EACH * BITS) & (Element)((1 << BITS) - 1)) - (Element)ZERO);
     };
 #pragma GCC unroll 32
     for (int i = 0; i < COUNT * EACH; i += 2) {

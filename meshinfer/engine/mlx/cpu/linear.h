@@ -306,7 +306,7 @@ inline void unpack_panel(const Weights& w, int row, int from, int to, float* pan
     float scale[N] = {}, bias[N] = {};
     for (int r = 0; r < n; ++r) {
       const int64_t at = ((int64_t)(row + r) * w.groups() + group) * bytes(w.format);
-      scale[r] = number(w.format, w.scales + at), bias[r] = number(w.format, w.biases + at);
+      scale[r] = number(w.format, w.scales + at), bias[r] = number(w.format, w.biases + at) * (w.is_fp4() ? FP4_BIAS : 1);
     }
     for (int half = 0; half < N; half += W) {
       const Floats s = load(scale + half), b = load(bias + half);
@@ -317,7 +317,10 @@ inline void unpack_panel(const Weights& w, int row, int from, int to, float* pan
       }
       for (int i = k / per; i < (k + step) / per; ++i) {
         Words q = load<Words>(turned[i] + half);
-        for (int j = 0; j < per; ++j, q >>= w.bits, at += N) store(at, __builtin_convertvector((Ints)(q & mask), Floats) * s + b);
+        for (int j = 0; j < per; ++j, q >>= w.bits, at += N) {
+          const Words integers = w.is_fp4() ? looked_up(MXFP4_VALUES, q & mask) & 255 : q & mask;
+          store(at, __builtin_convertvector((Ints)integers, Floats) * s + b);
+        }
       }
     }
   }

@@ -42,7 +42,8 @@ class InputsOfPacked {
 
   // out[m * stride + r] for `rows` rows. It reads a whole register behind a row's last weights and scales.
   void multiply(const Weights& w, int rows, float* out, int64_t stride) const {
-    if (w.bits == 4) by_format<4>(w, rows, out, stride);
+    if (w.is_fp4()) by_count<4, Format::fp4_scale, 32>(w, rows, out, stride);
+    else if (w.bits == 4) by_format<4>(w, rows, out, stride);
     else by_format<8>(w, rows, out, stride);
   }
 
@@ -109,7 +110,7 @@ class InputsOfPacked {
   // M inputs, from the m0-th on, times some rows. Four sums are computed at once: one alone would wait for its last addition.
   template <int BITS, Format F, int STEP, int M>
   __attribute__((noinline)) void products(const Weights& w, int rows, int m0, float* out, int64_t stride) const {
-    constexpr int P = PARTS_OF<BITS>, SIZE = F == Format::f32 ? 4 : 2, R = 4 / M, IN_REGISTER = COVER<BITS> / STEP;
+    constexpr int P = PARTS_OF<BITS>, SIZE = bytes(F), R = 4 / M, IN_REGISTER = COVER<BITS> / STEP;
     constexpr int OFFSET = BITS == 8 ? BYTE_OFFSET : 0;
     const int groups = w.groups();
     const Ints which = load<Ints>(scale_of_);
@@ -119,6 +120,7 @@ class InputsOfPacked {
       for (int g = 0; g < groups; g += W)
         for (int r = 0; r < R; ++r) {
           Floats bias = widen<F>(biases + (r * groups + g) * SIZE);
+          if constexpr (F == Format::fp4_scale) bias *= FP4_BIAS;
           if constexpr (OFFSET) bias += (float)OFFSET * widen<F>(scales + (r * groups + g) * SIZE);
           for (int m = 0; m < M; ++m) total[m][r] += bias * load(&sums_[(size_t)(m0 + m) * pitch_ + g]);
         }
@@ -142,7 +144,7 @@ class InputsOfPacked {
           for (int r = 0; r < R; ++r) {
             if (r * 4 * W % 64 == 0) __builtin_prefetch(ahead);  // once for each cache line
             ahead += 4 * W;
-            const Unpacked<BITS, OFFSET, W> weights(load<Words>(at + r * w.pitch));
+            const Unpacked<BITS, OFFSET, W, F == Format::fp4_scale> weights(load<Words>(at + r * w.pitch));
 #pragma GCC unroll 4
             for (int m = 0; m < M; ++m) {
               const Ints added = weights.times(x + (size_t)m * registers_ * P);

@@ -94,6 +94,9 @@ Weights weights_of_blocks(Blocks blocks, const array& values) {
   return {rows, pitch / size.bytes * size.weights, 0, 0, Format::f32, values.data<char>(), nullptr, nullptr, pitch, blocks};
 }
 
+// The last of a matrix's arrays has plain weights, blocks, biases, or the scales of MXFP4.
+Format format_of_last(const array& last) { return last.dtype() == mx::uint8 ? Format::fp4_scale : format_of(last); }
+
 // A weight matrix among an operation's inputs: values, and for packed ones scales and biases.
 struct Matrix {
   int rows, bits, group;
@@ -103,7 +106,7 @@ struct Matrix {
   Weights weights() const {
     if (blocks != Blocks::none) return weights_of_blocks(blocks, arrays[0]);
     const int columns = bits ? (int)((int64_t)arrays[0].shape(-1) * 32 / bits) : arrays[0].shape(-1);
-    Weights w{rows, columns, bits, group, format_of(arrays.back()), arrays[0].data<char>()};
+    Weights w{rows, columns, bits, group, format_of_last(arrays.back()), arrays[0].data<char>()};
     if (bits) w.scales = arrays[1].data<char>(), w.biases = arrays[2].data<char>();
     return w;
   }
@@ -213,6 +216,20 @@ bool can_unpack(const array& x, const array& w, const array& scales, const std::
          (int64_t)x.shape(-1) * bits == (int64_t)w.shape(-1) * 32 && is_float(scales) && scales.dtype() == biases->dtype();
 }
 
+bool is_mxfp4(const array& x, const array& w, const array& scales, const std::optional<array>& biases,
+              std::optional<int> group, std::optional<int> bits, const std::string& mode) {
+  mx::Shape of_scales = w.shape();
+  of_scales.back() /= 4;
+  return mode == "mxfp4" && !biases && group.value_or(32) == 32 && bits.value_or(4) == 4 && w.dtype() == mx::uint32 &&
+         x.shape(-1) % 32 == 0 && x.shape(-1) == w.shape(-1) * 8 && scales.dtype() == mx::uint8 && scales.shape() == of_scales;
+}
+
+// Values, scales, and the scales again in the place of biases.
+std::vector<array> arrays_of_mxfp4(const array& w, const array& scales, mx::Stream s) {
+  const array own = in_order(scales, s);
+  return {in_order(w, s), own, own};
+}
+
 // The type that `mode` names, if `w` has whole blocks of it for `columns` weights; none if it names a mode of MLX.
 Blocks checked_blocks(const array& w, int columns, const std::string& mode) {
   const Blocks blocks = blocks_named(mode);
@@ -237,7 +254,7 @@ array experts(const array& x, const array& which, int rows, int bits, int group,
   weights.insert(weights.begin(), x);
   for (const array& side : pairs) weights.push_back(mx::contiguous(side, false, s));
   return Operation::make("Experts", s, shape, type, std::move(weights), [=](const std::vector<array>& in, array& out) {
-    Weights first{rows, columns, bits, group, format_of(in[count]), in[1].data<char>()};
+    Weights first{rows, columns, bits, group, format_of_last(in[count]), in[1].data<char>()};
     if (bits) first.scales = in[2].data<char>(), first.biases = in[3].data<char>();
     if (blocks != Blocks::none) first = weights_of_blocks(blocks, in[1]);
     const auto *from = in[count + 1].data<uint32_t>(), *to = in[count + 2].data<uint32_t>();
@@ -280,6 +297,8 @@ array quantized_matmul(const array& x, const array& w, const array& scales, cons
       return Linear::make(x, {w.shape(0), 0, 0, {in_order(w, s)}, blocks}, s);
   if (is_ours(x, s) && transpose && w.ndim() == 2 && can_unpack(x, w, scales, biases, g, b, mode))
     return Linear::make(x, {w.shape(0), b, g, {in_order(w, s), in_order(scales, s), in_order(*biases, s)}}, s);
+  if (is_ours(x, s) && transpose && w.ndim() == 2 && is_mxfp4(x, w, scales, biases, group_size, bits, mode))
+    return Linear::make(x, {w.shape(0), 4, 32, arrays_of_mxfp4(w, scales, s)}, s);
   static const auto mlx = original(&quantized_matmul);
   return mlx(x, w, scales, biases, transpose, group_size, bits, mode, s);
 }
@@ -372,6 +391,9 @@ array gather_qmm(const array& x, const array& w, const array& scales, const std:
   if (is_ours(x, s) && transpose && rhs && !lhs && !global_scale && w.ndim() == 3 && x.ndim() >= 2 &&
       can_unpack(x, w, scales, biases, g, b, mode))
     return experts(x, *rhs, w.shape(1), b, g, {in_order(w, s), in_order(scales, s), in_order(*biases, s)}, s);
+  if (is_ours(x, s) && transpose && rhs && !lhs && !global_scale && w.ndim() == 3 && x.ndim() >= 2 &&
+      is_mxfp4(x, w, scales, biases, group_size, bits, mode))
+    return experts(x, *rhs, w.shape(1), 4, 32, arrays_of_mxfp4(w, scales, s), s);
   static const auto mlx = original(&gather_qmm);
   return mlx(x, w, scales, biases, lhs, rhs, transpose, group_size, bits, mode, global_scale, sorted, s);
 }

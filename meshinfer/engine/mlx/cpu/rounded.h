@@ -5,6 +5,7 @@
 #pragma once
 #include <type_traits>
 
+#include "blocks.h"
 #include "vectors.h"
 #if defined(__AVX512F__) || defined(__AVXVNNI__)
 #include <immintrin.h>
@@ -116,8 +117,16 @@ struct RoundedInputs {
   }
 };
 
+// MXFP4_VALUES of the p-th four bits of each `Element` in `words`.
+template <class V>
+__attribute__((always_inline)) inline V fp4_values(V words, int p) {
+  const V both = looked_up(MXFP4_VALUES, words >> p % 2 * 4 & 0x0f0f0f0f);
+  if constexpr (IN_BYTES) return both;
+  return p < 2 ? both & 0x00ff00ff : (V)((typename VectorOf<uint16_t, sizeof(V) / 2>::type)both >> 8);
+}
+
 // One register of weights with BITS bits each, minus OFFSET. It is unpacked once and multiplied with several inputs.
-template <int BITS, int OFFSET, int LANES>
+template <int BITS, int OFFSET, int LANES, bool IS_FP4 = false>
 class Unpacked {
  public:
   using Sums = VectorOf<int32_t, LANES>::type;
@@ -127,6 +136,7 @@ class Unpacked {
     for (int p = 0; p < COUNT; ++p) {
       const Elements shifted = (Elements)words >> (Element)(p * BITS);
       parts_[p] = (Part)((p + 1 < COUNT ? shifted & (Element)((1 << BITS) - 1) : shifted) ^ (Element)OFFSET);
+      if constexpr (IS_FP4) parts_[p] = (Part)fp4_values(words, p);
     }
   }
 

@@ -143,12 +143,21 @@ inline Floats exp(Floats x) {
 }
 
 // ---- number formats ----------------------------------------------------------------------------------------------
-enum class Format : uint8_t { f32, bf16, f16 };
-inline int bytes(Format f) { return f == Format::f32 ? 4 : 2; }
+// `fp4_scale`: a scale of MXFP4, 2^(byte - 127). It is read as half of that, because MXFP4_VALUES are doubled.
+enum class Format : uint8_t { f32, bf16, f16, fp4_scale };
+constexpr int bytes(Format f) { return f == Format::f32 ? 4 : f == Format::fp4_scale ? 1 : 2; }
 
 template <Format F>
 inline Floats widen(const char* from) {
   if constexpr (F == Format::f32) return load(from);
+  if constexpr (F == Format::fp4_scale) {
+#if defined(__AVX2__) && !defined(__AVX512F__)  // GCC 12 would convert byte by byte
+    const auto exponents = (Words)__builtin_ia32_pmovzxbd256((VectorOf<char, 16>::type)VectorOf<int64_t, 2>::type{load<int64_t>(from)});
+#else
+    const auto exponents = __builtin_convertvector(load<VectorOf<uint8_t, W>::type>(from), Words);
+#endif
+    return (Floats)(exponents << 23) * 0.5f;
+  }
 #if defined(__aarch64__)  // GCC 12 would convert lane by lane
   const uint16x4_t halves = vreinterpret_u16_u8(vld1_u8((const uint8_t*)from));
   if constexpr (F == Format::bf16) return (Floats)vshll_n_u16(halves, 16);
@@ -195,6 +204,7 @@ inline void widen(Format f, const void* from, float* to, int64_t n) {
 
 // One number of any format.
 inline float number(Format f, const char* at) {
+  if (f == Format::fp4_scale) return std::ldexp(1.0f, (uint8_t)*at - 128);
   float wide;
   if (f == Format::f16) return widen(f, at, &wide, 1), wide;
   uint32_t bits = 0;

@@ -5,6 +5,9 @@
 
 namespace kernels {
 
+// The bias of a group of MXFP4, in scales.
+constexpr float FP4_BIAS = -MXFP4::ZERO;
+
 // `rows` outputs times `columns` inputs, as MLX stores them.
 struct Weights {
   int rows, columns;
@@ -17,6 +20,8 @@ struct Weights {
   int64_t pitch = bits ? (int64_t)columns * bits / 8 : (int64_t)columns * bytes(format);
   Blocks blocks = Blocks::none;  // else `values` are blocks of a GGUF file, and only `pitch` has a meaning besides
 
+  // MLX's MXFP4: the integers are indices into MXFP4_VALUES. It has no biases, so `biases` are the scales again.
+  bool is_fp4() const { return format == Format::fp4_scale; }
   int groups() const { return bits ? columns / group : 0; }
   // The same matrix from row `first` on.
   Weights from(int first) const {

@@ -99,6 +99,22 @@ def quantized_matmul_of_other_inputs(inputs: Inputs, bits: int) -> Results:
     return results
 
 
+def mxfp4(inputs: Inputs) -> Results:
+    """The format of gpt-oss's experts. Each row has another scale."""
+    results: Results = {}
+    for outputs, columns in ((1, 32), (7, 96), (75, 608)):
+        weights = inputs.normal(3, outputs, columns) * 2.0 ** inputs.below(4, 3, outputs, 1)
+        values, scales = mx.quantize(weights, mode="mxfp4")
+        mx.eval(values, scales)
+        for rows in INPUT_ROWS:
+            x, name = inputs.normal(rows, columns), f"{rows} rows of {columns}"
+            results[name] = mx.quantized_matmul(x, values[2], scales[2], mode="mxfp4")
+            which = inputs.below(3, rows)
+            results[f"{name}, experts"] = mx.gather_qmm(x[:, None], values, scales, rhs_indices=which, mode="mxfp4")
+    results["bfloat16 inputs"] = mx.quantized_matmul(x.astype(mx.bfloat16), values[0], scales[0], mode="mxfp4")
+    return results
+
+
 def matmul_with_parameters(inputs: Inputs, weights: str) -> Results:
     """`x @ w.T` is multiplied with the weights as they lie."""
     results: Results = {}
@@ -342,6 +358,7 @@ def _cases() -> Iterator[tuple[str, Callable[[Inputs], Results]]]:
         for group in (32, 64, 128):
             yield f"quantized_matmul, {bits} bits, groups of {group}", partial(quantized_matmul, bits=bits, group=group)
         yield f"quantized_matmul of other inputs, {bits} bits", partial(quantized_matmul_of_other_inputs, bits=bits)
+    yield "quantized_matmul, 4 bits, MXFP4", mxfp4
     for rows in INPUT_ROWS:
         yield f"matmul in any layout, {rows} rows", partial(matmul_in_any_layout, rows=rows)
     for dtype in FLOATS:
