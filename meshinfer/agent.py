@@ -466,6 +466,7 @@ def _first_card(
         computes_float32=machine.computes_float32,
         keeps_weights=machine.keeps_weights,
         tensor_groups=True,
+        rolls_back=True,
         encodes_activations=True,
         extras=installed_extras(),
         load=0.0,

@@ -207,6 +207,9 @@ class EngineStage(Protocol):
     """Whether a step may have several rows."""
     can_speculate: bool
     """Whether speculative decoding is possible: all KV caches can drop rejected draft tokens."""
+    is_truncatable: bool = True
+    """Whether its KV caches can drop any tokens at any time. Recurrent states and sliding windows need a *rollback* instead:
+    they can drop only draft tokens of the stage's latest speculative step, before anything else happens to that session."""
     leads: bool = True
     """False on the further ranks of a tensor group, whose results are not needed."""
 
@@ -280,7 +283,10 @@ class EngineStage(Protocol):
         ...
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, SequenceCache]:
-        """Detach all KV caches. Return each one whose token count matches `lengths`, and free the rest."""
+        """Detach all KV caches. Return each one whose token count matches `lengths`, and free the rest.
+
+        Draft tokens whose rollback is still possible are dropped, so a cache may be shorter than that.
+        """
         ...
 
     def copy_cache(self, session: int, length: int) -> SequenceCache | None:

@@ -14,7 +14,7 @@ in separate micro-batches, also beyond the wanted number, and padding only takes
 
 A micro-batch of one session may also contain draft tokens for speculative decoding, from its own text
 (`pipeline.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are dropped
-from the KV caches.
+from the KV caches. Until then its rows do not change: recurrent states and sliding windows could not be rolled back otherwise.
 
 For engines that pad batches, each change of a micro-batch is logged, and the log travels with the next step
 (`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a micro-batch can be changed here while a
@@ -29,7 +29,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.wire.steps import CacheOperation
 
 MOST_PADDING_TOKENS = 2048
@@ -88,6 +88,8 @@ class _Row:
     lookup: PromptLookup | None = None
     draft_tokens: int = 0
     """Number of draft tokens in its latest forward pass."""
+    is_looked_up: bool = False
+    """Whether they are from prompt lookup."""
 
 
 @dataclass(eq=False, slots=True)
@@ -102,6 +104,11 @@ class _MicroBatch:
     @property
     def is_ready(self) -> bool:
         return all(row.token is not None for row in self.rows)
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether a forward pass with draft tokens is in flight."""
+        return self.rows[0].draft_tokens > 0
 
     @property
     def sessions(self) -> tuple[int, ...]:
@@ -124,6 +131,7 @@ class MicroBatches:
         draft: returns draft tokens for a session, given all of its tokens. It is asked if there is only one sequence, whose
             text does not repeat itself: with several, its work would delay the others.
         spare_tokens: returns how many tokens of the KV pool all padding together may take.
+        rolls_back: the stages can drop only the draft tokens of their latest speculative step, so only one may be in flight.
     """
 
     def __init__(
@@ -134,7 +142,10 @@ class MicroBatches:
         guesses: bool = False,
         draft: Callable[[int, Sequence[int]], Sequence[int]] | None = None,
         spare_tokens: Callable[[], int] = lambda: sys.maxsize,
+        rolls_back: bool = False,
     ) -> None:
+        self._rolls_back = rolls_back
+        self.lookup_budget = LookupBudget()
         self._wanted_batches = micro_batches
         self._spare_tokens = spare_tokens
         self._micro_batches: list[_MicroBatch] = []
@@ -230,6 +241,8 @@ class MicroBatches:
         self._prompts = [prompt for prompt in self._prompts if prompt.session not in sessions]
         for each in list(self._micro_batches):
             if any(row.session in sessions for row in each.rows):
+                if self._rolls_back and each.is_verifying:  # the prefix cache could not drop its draft tokens later
+                    self._log("trim", each.cache, rows=(each.rows[0].draft_tokens,))
                 self._keep_rows(each, [index for index, row in enumerate(each.rows) if row.session not in sessions])
 
     def sampled(self, session: int, *tokens: int) -> None:
@@ -239,9 +252,10 @@ class MicroBatches:
             row.token = tokens[-1]
             if row.lookup:
                 row.lookup.extend(tokens)
+                self.lookup_budget.answered(*((row.draft_tokens, len(tokens) - 1) if row.is_looked_up else (0, 0)))
             if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
                 row.position -= rejected
-                self._log("trim", batch.cache, rows=tuple(rejected if each is row else 0 for each in batch.rows))
+                self._log("trim", batch.cache, rows=(rejected,))
             row.draft_tokens = 0
 
     # --- forward passes -------------------------------------------------------------------------
@@ -269,7 +283,7 @@ class MicroBatches:
         """Call `submit` for the next forward pass on `cache`, unless a prompt or draft tokens are likely to change it."""
         batch = next(each for each in self._micro_batches if each.cache == cache)
         lookup = batch.rows[0].lookup if len(batch.rows) == 1 else None
-        batch.is_ahead = not self._prompts and not (lookup and lookup.guess()) and submit()
+        batch.is_ahead = not self._prompts and not (lookup and self._look_up(lookup)) and submit()
 
     def in_flight(self) -> list[tuple[int, ...]]:
         """The sessions of each micro-batch that waits for its tokens."""
@@ -288,8 +302,9 @@ class MicroBatches:
         chosen.ran_at = self._next_pass()
         draft: Sequence[int] = ()
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
-        if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup):
-            draft = lookup.guess()  # only for one row: in a larger batch, each draft token slows the step
+        if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
+            draft = self._look_up(lookup)  # only for one row: in a larger batch, each draft token slows the step
+            chosen.rows[0].is_looked_up = bool(draft)
             if not draft and self._draft and self.count == 1:
                 draft = self._draft(chosen.rows[0].session, lookup.tokens)
             draft = draft[: most_tokens - 1]
@@ -300,6 +315,17 @@ class MicroBatches:
             row.position += 1 + len(draft)
             row.token = None
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
+
+    def _look_up(self, lookup: PromptLookup) -> Sequence[int]:
+        return () if self.lookup_budget.is_paused else lookup.guess()
+
+    def _may_draft(self, batch: _MicroBatch) -> bool:
+        verifying = [each for each in self._micro_batches if each.is_verifying]
+        if self._rolls_back:
+            return not verifying
+        # Two that are to be merged must not take turns at verifying.
+        has_too_many = len(self._micro_batches) > self._wanted_batches
+        return not (has_too_many and any(self._can_share(batch.rows, each.rows) for each in verifying))
 
     def prefill(self, session: int, most_tokens: int) -> Forward:
         """The next chunk of one of the `prompts`."""
@@ -378,7 +404,7 @@ class MicroBatches:
         """The smallest micro-batch that suits the row. None if there is none, or if more are wanted."""
         if len(self._micro_batches) < self._wanted_batches:
             return None
-        suitable = (each for each in among if self._can_share(each.rows, [row]))
+        suitable = (each for each in among if not each.is_verifying and self._can_share(each.rows, [row]))
         return min(suitable, key=lambda each: len(each.rows), default=None)
 
     def _can_share(self, rows: Sequence[_Row], others: Sequence[_Row]) -> bool:
@@ -393,7 +419,7 @@ class MicroBatches:
     def _merge(self) -> None:
         """Merge micro-batches while there are more than wanted."""
         while len(self._micro_batches) > self._wanted_batches:
-            pairs = itertools.combinations(self._micro_batches, 2)
+            pairs = itertools.combinations([each for each in self._micro_batches if not each.is_verifying], 2)
             if (pair := next((pair for pair in pairs if self._can_share(pair[0].rows, pair[1].rows)), None)) is None:
                 return
             to, other = pair

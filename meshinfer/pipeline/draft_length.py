@@ -1,7 +1,8 @@
 """Chooses the number of draft tokens for the next speculative step, from measured times. Pure.
 
 A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a step
-with one token: the draft model computes k tokens, and so does every stage. The best k gives the most tokens per second.
+with one token: the draft model computes k tokens, and so does every stage. After a rejection, which has the
+probability 1 - aᵏ, the next step begins with a rollback. The best k gives the most tokens per second.
 
 If none is better than 0, speculation pauses for a while and is then tried again: texts change.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
+from collections.abc import Collection
 
 MOST_DRAFTED = 8
 """Largest number of draft tokens. Beyond it, few more are accepted."""
@@ -26,14 +28,48 @@ _WEIGHT = 0.85
 """Weight of earlier steps in the acceptance rate, for each step since."""
 
 
-class DraftLength:
-    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session."""
+class StepTimes:
+    """Measured times of a pipeline's decode steps, for one session that runs alone."""
 
     def __init__(self) -> None:
         self._plain: deque[float] = deque(maxlen=_REMEMBERED)
         """Seconds of steps with one token."""
         self._further: deque[float] = deque(maxlen=_REMEMBERED)
         """Additional seconds for each further token in a step."""
+        self._rollback: deque[float] = deque(maxlen=_REMEMBERED)
+        """Additional seconds of a step that begins with a rollback."""
+
+    @property
+    def plain_seconds(self) -> float | None:
+        """The time of a step with one token; None until it is measured."""
+        return statistics.median(self._plain) if len(self._plain) >= LEAST_MEASURED else None
+
+    def observe(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
+        """A step was answered after that time."""
+        if not (draft_tokens or after_rollback):
+            self._plain.append(seconds)
+        elif not self._plain:
+            return
+        elif after_rollback and (self._further or not draft_tokens):
+            self._rollback.append(seconds - _median(self._plain) - draft_tokens * _median(self._further))
+        else:
+            self._further.append((seconds - _median(self._plain)) / draft_tokens)
+
+    def added_seconds(self, draft_tokens: int, rollbacks: float) -> float:
+        """What draft tokens add to the time of a step, with this expected number of rollbacks."""
+        return draft_tokens * _median(self._further) + rollbacks * _median(self._rollback)
+
+
+def _median(seconds: Collection[float]) -> float:
+    """0 if nothing was measured. Differences of measured times can be negative."""
+    return max(0.0, statistics.median(seconds)) if seconds else 0.0
+
+
+class DraftLength:
+    """Measured times of one pipeline and its draft model, and the acceptance rate of the current session."""
+
+    def __init__(self) -> None:
+        self._times = StepTimes()
         self._drafted: deque[float] = deque(maxlen=_REMEMBERED)
         """Seconds in which the draft model computes a token."""
         self.begin()
@@ -48,12 +84,9 @@ class DraftLength:
         """Whether speculation is paused for the session, which has `position` tokens."""
         return position < self._paused_until
 
-    def step_took(self, guesses: int, seconds: float) -> None:
+    def step_took(self, guesses: int, seconds: float, after_rollback: bool = False) -> None:
         """A step of the session, which was alone in the pipeline, was answered after that time."""
-        if not guesses:
-            self._plain.append(seconds)
-        elif self._plain:
-            self._further.append(max(0.0, seconds - statistics.median(self._plain)) / guesses)
+        self._times.observe(guesses, seconds, after_rollback=after_rollback)
 
     def drafted(self, tokens: int, seconds: float) -> None:
         """The draft model took that time for so many draft `tokens`."""
@@ -67,15 +100,14 @@ class DraftLength:
 
     def next(self, position: int) -> int:
         """The number of draft tokens for the session, which has `position` tokens. 0: none, perhaps for a while."""
-        if self.is_paused(position) or len(self._plain) < LEAST_MEASURED:
+        if self.is_paused(position) or not (plain := self._times.plain_seconds):
             return 0
-        plain = statistics.median(self._plain)
-        each = sum(statistics.median(times) for times in (self._further, self._drafted) if times)
         acceptance_rate, tokens = self._accepted / self._verified, 1.0
         best, most = 0, LEAST_GAIN / plain
         for count in range(1, self._most + 1):
             tokens += acceptance_rate**count
-            rate = tokens / (plain + count * each)
+            added = self._times.added_seconds(count, 1 - acceptance_rate**count)
+            rate = tokens / (plain + added + count * _median(self._drafted))
             if rate > most:
                 best, most = count, rate
         if not best:

@@ -5,6 +5,7 @@ what followed them there is the draft. The pipeline verifies it together with th
 takes hardly longer than a step with one token (`pipeline.last_stage`).
 
 On ordinary text a draft is mostly rejected, and costs time. So it begins with one token and grows while it is accepted.
+If it loses time all the same, `LookupBudget` pauses it.
 """
 
 from __future__ import annotations
@@ -12,11 +13,45 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import cycle, islice
 
+from meshinfer.pipeline.draft_length import StepTimes
+
 LOOKED_UP_TOKENS = 5
 """A passage counts as repeated after this many equal tokens. With 3, rejected drafts make prose 3 % slower on a single CPU, and
 text that is copied takes a tenth fewer steps (`scripts/bench/speculative_decoding.py`)."""
 MOST_GUESSED = 15
 """With the next token this is a step of 16, which takes a CPU five times as long as a step with one."""
+MOST_LOSS = 0.02
+"""The share of the decode time that prompt lookup may lose. With more, its pauses are shorter."""
+MOST_CREDIT_STEPS = 3.0
+"""It may lose the time of this many steps before it pauses. With more, it notices later that a text has changed."""
+_ASSUMED_COST = 0.25
+"""Of a rejection, until steps without draft tokens and rollbacks are measured. It leads to a pause, which measures them."""
+
+
+class LookupBudget:
+    """Whether prompt lookup pays on a pipeline: a token bucket, in units of the time of a step with one token.
+
+    Each accepted draft token earns one step. Draft tokens and rollbacks cost their measured time.
+    """
+
+    def __init__(self) -> None:
+        self._times = StepTimes()
+        self._credit = MOST_CREDIT_STEPS
+
+    @property
+    def is_paused(self) -> bool:
+        return self._credit < 0
+
+    def step_took(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
+        """A step of a session that runs alone was answered after that time."""
+        self._times.observe(draft_tokens, seconds, after_rollback=after_rollback)
+
+    def answered(self, draft_tokens: int, accepted: int) -> None:
+        """Account for a decode step with that many draft tokens from prompt lookup, perhaps none."""
+        plain, is_rejected = self._times.plain_seconds, accepted < draft_tokens
+        cost = self._times.added_seconds(draft_tokens, is_rejected) / plain if plain else _ASSUMED_COST * is_rejected
+        cost = min(cost, 1 + draft_tokens)  # a slower step was an outlier, such as one that compiled a kernel
+        self._credit = min(MOST_CREDIT_STEPS, self._credit + MOST_LOSS + accepted - cost)
 
 
 class PromptLookup:

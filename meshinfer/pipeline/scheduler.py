@@ -118,13 +118,14 @@ class FirstStage:
         self._backfill = CacheBackfill()
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
-        self._drafting = (
-            Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and stepper.can_speculate else None
-        )
+        all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
+        speculates = stepper.can_speculate and all_can_drop
+        self._drafting = Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and speculates else None
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
-            guesses=stepper.can_speculate,
+            guesses=speculates,
+            rolls_back=not stepper.is_truncatable,
             draft=self._draft if self._drafting else None,
             spare_tokens=lambda: self._pool.spare_tokens(self._claims()),
         )
@@ -427,9 +428,13 @@ class FirstStage:
             )
         if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
-        if self._drafting and pending.is_decode:
-            is_typical = pending.tells_time and self._batches.only
-            self._drafting.answered(drafts, len(sessions) - 1, now - pending.issued_at if is_typical else None)
+        if pending.is_decode:
+            seconds = now - pending.issued_at if pending.tells_time and self._batches.only else None
+            after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
+            if seconds is not None:
+                self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
+            if self._drafting:
+                self._drafting.answered(drafts, len(sessions) - 1, seconds, after_rollback)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
             token_ids = [token.token_id for token in running if token.session == number]

@@ -94,13 +94,13 @@ class Drafting:
         self._follow(session)
         return not self._length.is_paused(len(tokens)) and self._draft.can_follow(tokens, MOST_DRAFTED)
 
-    def answered(self, guesses: int, right: int, seconds: float | None) -> None:
+    def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
         """A step of the session was answered; after `seconds`, if that time is typical."""
         if self._in_flight:
             self._length.checked(guesses, right)
             self._in_flight = 0
         if seconds is not None:
-            self._length.step_took(guesses, seconds)
+            self._length.step_took(guesses, seconds, after_rollback)
 
     def _follow(self, session: int) -> None:
         if session != self._session:

@@ -44,7 +44,7 @@ class PipelineStage(EngineStage):
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
-        self._sessions.keeps_log_ends = not self.can_speculate
+        self._sessions.keeps_log_ends = not self.is_truncatable
         self._can_log = self.leads and ReplayLog.can_log(self.outputs)
         self._knows_cache_sizes = False
         self._unrecorded: tuple[StepControl, Array, Any] | None = None
@@ -81,7 +81,11 @@ class PipelineStage(EngineStage):
 
     def keep_sessions(self) -> None:
         """The epoch is over: move the KV caches of running sessions to the prefix cache."""
-        self.sessions.keep(self.detach_all(self.sessions.positions()))
+        caches = self.detach_all(self.sessions.positions())
+        for number, cache in caches.items():
+            if trace := self.sessions.running(number):
+                trace.cut(cache.length)
+        self.sessions.keep(caches)
         self.release_buffers()
 
     def clear(self) -> None:

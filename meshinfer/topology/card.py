@@ -234,6 +234,8 @@ class NodeCard:
     """The engines that its runners can use."""
     extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = field(default=(), kw_only=True)
     """The optional extras of meshinfer that are installed there. Some models need one (`ModelCard.extra`)."""
+    rolls_back: bool = field(default=False, kw_only=True)
+    """Its runners can roll back recurrent states and sliding windows, for speculative decoding. Earlier releases cannot."""
 
     @property
     def machine_id(self) -> str:

@@ -5,7 +5,7 @@ Each message is length-prefixed msgpack. The socket closes when either process e
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
@@ -30,6 +30,8 @@ class StepsInFlight:
     """No stage holds the attention scores of a chunk in memory, so chunks keep their size at any position."""
     compile_seconds: Annotated[float, finite(0)] = 0.0
     """How much longer than usual a step may take, because stages compile kernels for it."""
+    rolls_back: bool = field(default=False, kw_only=True)
+    """All seats can roll back recurrent states and sliding windows, for speculative decoding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,7 @@ class LoadSeat:
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""
-        return replace(self, **{field.name: getattr(rebind, field.name) for field in fields(rebind)})
+        return replace(self, **{each.name: getattr(rebind, each.name) for each in fields(rebind)})
 
 
 @dataclass(frozen=True, slots=True)

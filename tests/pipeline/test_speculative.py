@@ -63,13 +63,6 @@ def test_sessions_that_join_meanwhile_and_losses(monkeypatch: pytest.MonkeyPatch
         pipeline.assert_free()
 
 
-@pytest.mark.parametrize("name", ["gemma3_text", "rwkv7"])
-def test_caches_that_cannot_be_cut_get_no_guesses(name: str):
-    pipeline = FragilePipeline(name)
-    pipeline.run([wanted(1, [1, 2, 3, 4] * 9, 20, GREEDY)])
-    assert not guessed(pipeline)
-
-
 def test_lookup():
     passage = list(range(10, 40))
     lookup = PromptLookup([*passage, 1, 2, *passage[: LOOKED_UP_TOKENS - 1]])

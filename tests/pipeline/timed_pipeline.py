@@ -96,6 +96,7 @@ class TimedPipeline:
             vocab_size=100,
             sessions=SessionTable(sessions, CONTEXT_TOKENS),
             can_speculate=False,
+            is_truncatable=True,
             draft=None,
             token_array=list,
         )

@@ -1,7 +1,8 @@
 """A draft model for speculative decoding: small enough to propose tokens faster than the large model computes them.
 
 It follows one session at a time. Its KV cache has the tokens that it was given and its draft tokens; rejected ones are
-dropped when the right tokens are known.
+dropped when the right tokens are known. Recurrent states and sliding windows are saved before the first draft token. After a
+rejection they are restored, and the accepted tokens run again in the next step, together with the new one.
 
 To draft a sampled token, it samples from its own logits with the same random numbers. So both models mostly choose the same
 token where their probabilities are similar.
@@ -9,6 +10,7 @@ token where their probabilities are similar.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from itertools import takewhile
@@ -19,6 +21,7 @@ from mlx_lm.models.cache import KVCache
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import SampleInput, needs_history
+from meshinfer.engine.mlx.kv_cache import can_roll_back, parts_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
@@ -43,7 +46,10 @@ class DraftModel:
         self._cached: list[int] = []
         """The tokens in its caches."""
         self._caches = self._stage.make_cache()
-        self.can_speculate = all(type(cache) is KVCache for cache in self._caches)
+        self._saved: list[tuple[Any, dict[str, Any]]] = []
+        """Each cache that cannot be truncated, with its attributes after `_saved_length` tokens."""
+        self._saved_length = 0
+        self.can_speculate = can_roll_back(self._caches)
         """Whether its KV cache can drop rejected draft tokens."""
 
     def set_limit(self, tokens: int) -> None:
@@ -53,15 +59,14 @@ class DraftModel:
     def forget(self) -> None:
         """Free the caches. Call this before another session is followed."""
         self._cached, self._caches = [], self._stage.make_cache()
+        self._saved, self._saved_length = [], 0
 
     def uncached(self, tokens: Sequence[int]) -> int:
         """How many of `tokens` are not in its KV cache. Other tokens in their place are dropped."""
         shared = shared_length(self._cached, list(tokens))
-        if wrong := len(self._cached) - shared:
-            del self._cached[shared:]
-            for cache in self._caches:
-                cache.trim(wrong)
-        return len(tokens) - shared
+        if shared < len(self._cached):
+            self._roll_back(shared)
+        return len(tokens) - len(self._cached)
 
     def can_follow(self, tokens: Sequence[int], further: int) -> bool:
         """Whether `tokens` and `further` ones fit its context and vocabulary."""
@@ -87,10 +92,13 @@ class DraftModel:
             MeshinferError: the model's logits are not numbers, or `sampling` has a bias for tokens that it does not know.
         """
         known, new = list(tokens), tokens[len(self._cached) :]
+        self._saved = []
         if self._is_on_gpu and most and not needs_history((first := sampling(known)).sampling):
             return self._propose_at_once(known, most, first, stops)
         while len(known) < len(tokens) + most:
             logits = self._run(new, gives_logits=True)
+            if len(known) == len(tokens):
+                self._save(len(known))
             (sample,) = sample_tokens(logits, [sampling(known)], self._vocab_size)
             if sample.token_id in stops:
                 break
@@ -105,6 +113,8 @@ class DraftModel:
         try:
             for index in range(first.index, first.index + most):
                 outputs: Any = self._stage(ids[None], (), self._caches)
+                if not steps:
+                    self._save(len(known))
                 steps.append(SubmittedSamples(outputs[:, -1, :], [replace(first, index=index)], self._vocab_size))
                 ids = steps[-1].tokens
             drafted = [step.read()[0].token_id for step in reversed(steps)][::-1]  # the last one waits for all
@@ -115,6 +125,28 @@ class DraftModel:
         drafted = list(takewhile(lambda token: token not in stops, drafted))
         self.uncached(known + drafted)
         return drafted
+
+    def _parts(self) -> list[Any]:
+        return [part for cache in self._caches for part in parts_of(cache)]
+
+    def _save(self, length: int) -> None:
+        """The copies share their memory with the caches until these change."""
+        self._saved = [(part, copy.deepcopy(vars(part))) for part in self._parts() if type(part) is not KVCache]
+        self._saved_length = length
+
+    def _roll_back(self, length: int) -> None:
+        """Keep at most `length` tokens."""
+        plain = [part for part in self._parts() if type(part) is KVCache]
+        if len(plain) < len(self._parts()):
+            if not self._saved or length < self._saved_length:
+                self.forget()
+                return
+            for part, attributes in self._saved:
+                vars(part).update(attributes)
+            length, self._saved = self._saved_length, []
+        for part in plain:
+            part.trim(len(self._cached) - length)
+        del self._cached[length:]
 
     def _run(self, tokens: Sequence[int], *, gives_logits: bool) -> Any:
         outputs: Any = self._stage(mx.array([list(tokens)], mx.int32), (), self._caches)

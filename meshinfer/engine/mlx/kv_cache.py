@@ -7,6 +7,10 @@ its own caches, so all stages agree on rows and lengths.
 MLX checks no index: a row that does not exist would be read out of bounds. So each operation is checked here against
 the table before MLX runs it.
 
+Rejected draft tokens are rolled back by a `trim`, which must directly follow their step unless all caches are plain. Keys and
+values are truncated; a sliding window still has all that it had before a step of several tokens. Recurrent states are
+replayed (`engine.mlx.recurrences`).
+
 When a session ends or the pipeline breaks, its cache can be taken out at the position that the session had reached. Such a
 cache can be added again under a new number and join a batch.
 """
@@ -15,7 +19,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any
@@ -25,6 +30,7 @@ from mlx_lm.models import cache as caches
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.platform import uses_gpu_path
+from meshinfer.engine.mlx.recurrences import RecordedStep
 from meshinfer.engine.mlx.stage import Cache, Stage, state_of
 from meshinfer.engine.mlx.structure import KNOWN_CACHES, arrays_in
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
@@ -137,6 +143,8 @@ class CacheTable:
         self._entries: dict[int, Entry] = {}
         self._defers_trims = uses_gpu_path()
         """Rejected draft tokens are dropped with the next step, instead of waiting for the device once for each layer."""
+        self._verified: dict[int, RecordedStep] = {}
+        """The latest speculative step, by its cache, while it can be rolled back. At most one: it holds recurrent states."""
 
     @property
     def count(self) -> int:
@@ -168,6 +176,7 @@ class CacheTable:
 
     def clear(self) -> None:
         self._entries.clear()
+        self._verified.clear()
 
     def cache_for(self, number: int, sessions: Sequence[int], length: int) -> Cache:
         """The cache for a step of `length` tokens for each of `sessions`.
@@ -196,6 +205,20 @@ class CacheTable:
         if not entry.batched:
             raise ProtocolError(f"cache {number} is of one sequence", expected="a batch")
         return entry
+
+    @contextmanager
+    def stepping(self, number: int, draft_tokens: int) -> Generator[None]:
+        """A context for a step on a batch, after which its `draft_tokens` can be rolled back."""
+        self._verified.pop(number, None)
+        entry, recurrences = self._entry(number), self._stage.recurrences
+        if not draft_tokens or recurrences is None or is_truncatable(entry.distinct):
+            yield
+            return
+        self._verified.clear()
+        entry.rewind()
+        with recurrences.record(entry.distinct, 1 + draft_tokens) as step:
+            yield
+        self._verified[number] = step
 
     def ran(self, number: int, sessions: Sequence[int], length: int) -> None:
         """Record that a step of `length` tokens ran on a batch."""
@@ -260,8 +283,15 @@ class CacheTable:
 
         Returns:
             The caches by session. Sessions are missing if their caches contain another number of tokens or cannot be
-            extracted from a batch.
+            extracted from a batch. Draft tokens that could not be dropped later are dropped now, so a cache may be shorter.
         """
+        positions = dict(positions)
+        for number, step in list(self._verified.items()):
+            (session,), unconfirmed = self._entries[number].sessions, step.tokens - 1
+            if session in positions:
+                self._trim(number, (unconfirmed,), positions)
+                positions[session] -= unconfirmed
+        self._verified.clear()
         entries, self._entries = list(self._entries.values()), {}
         found: dict[int, Entry] = {}
         for entry in entries:
@@ -294,6 +324,8 @@ class CacheTable:
                 for number in self._entries.keys() & {operation.cache, *operation.sources}:
                     self._entries[number].rewind()
             self._apply(operation, lengths, {session: lengths[session] for session in ended}, kept)
+            for number in (operation.cache, *operation.sources):
+                self._verified.pop(number, None)
             if not (operation.kind == "trim" and self._defers_trims):
                 touched.add(operation.cache)
             if operation.kind in ("cut", "trim"):
@@ -375,21 +407,25 @@ class CacheTable:
                     raise ProtocolError(f"cache {number} is cut to {operation.rows}", expected="one length")
                 self.cut(number, operation.rows[0])
             case "trim":
-                self._trim(self.batch(number), operation.rows, held)
+                self._trim(number, operation.rows, held)
             case "free":
                 _take_sessions(self._entry(number), ended, kept)
                 del self._entries[number]
 
-    def _trim(self, entry: Entry, counts: Sequence[int], held: Mapping[int, int]) -> None:
+    def _trim(self, number: int, counts: Sequence[int], held: Mapping[int, int]) -> None:
+        entry, step = self.batch(number), self._verified.get(number)
         lengths = [held.get(session, 0) for session in entry.sessions]
         fits = len(counts) == entry.rows and all(count <= most for count, most in zip(counts, lengths, strict=True))
-        if not fits or entry.prepared or not all(type(own) in _TRIMMABLE for own in entry.distinct):
+        can_drop = max(counts, default=0) < step.tokens if step else is_truncatable(entry.distinct)
+        if not fits or entry.prepared or not can_drop:
             raise ProtocolError(
                 f"rows of {lengths} tokens drop the last {list(counts)}", expected="tokens that they hold"
             )
+        if step:
+            step.replay(step.tokens - counts[0])
         for own in entry.distinct:
             if len(set(counts)) == 1:
-                own.trim(counts[0])
+                _drop_keys(own, counts[0])
             else:  # rejected tokens become padding on the left
                 own.prepare(right_padding=list(counts))
                 own.finalize()
@@ -448,6 +484,27 @@ reached and cannot be truncated."""
 
 _TRIMMABLE = (caches.KVCache, caches.BatchKVCache)
 """Those that can drop the last tokens at any length."""
+
+
+def is_truncatable(cache: Cache) -> bool:
+    """Whether all caches can drop any number of their last tokens at any time."""
+    return all(type(own) in _TRIMMABLE for own in cache)
+
+
+def can_roll_back(cache: Cache) -> bool:
+    """Whether all caches are of the kinds that speculative decoding knows."""
+    return all(type(part) in (*_PLAIN, caches.ArraysCache) for own in cache for part in parts_of(own))
+
+
+def _drop_keys(cache: Any, count: int) -> None:
+    """Drop the keys and values of the last `count` tokens. A sliding window must have got them in a step of several."""
+    for part in parts_of(cache):
+        if type(part) not in _PLAIN or part.empty():
+            continue
+        part.trim(count)
+        if hasattr(part, "max_size"):  # a window takes the length of its arrays for its content
+            end = part.keys.shape[2] - count
+            part.keys, part.values = part.keys[..., :end, :], part.values[..., :end, :]
 
 
 def parts_of(cache: Any) -> Sequence[Any]:

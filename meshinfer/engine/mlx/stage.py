@@ -32,6 +32,7 @@ from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.kv_format import using_format
+from meshinfer.engine.mlx.recurrences import Recurrences
 from meshinfer.engine.mlx.structure import (
     KNOWN_CACHES,
     NotSplittable,
@@ -75,6 +76,8 @@ class Stage:
         layers = layers_of(model)
         if any(is_overridden(layer) for layer in layers):
             raise NotSplittable("this model is a stage already", expected="a freshly loaded model")
+        self.recurrences = Recurrences.probe(model)
+        """None if its recurrent states cannot be rolled back. All layers are probed, so that all stages agree."""
         for index, layer in enumerate(layers):
             if not start <= index < end:
                 self._classes.append((layer, override_call(layer, self._pass_through(index))))

@@ -9,6 +9,7 @@ Sessions that decode together share one padded batch cache (`engine.mlx.kv_cache
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import mlx.core as mx
@@ -29,7 +30,7 @@ from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
-from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry
+from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, can_roll_back, cut_entry, is_truncatable
 from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
@@ -50,6 +51,8 @@ from meshinfer.wire.steps import StepControl
 
 _STEPS_PER_CLEARING = 512
 """Decode steps between two releases of MLX's freed buffers, as in mlx-lm. Each release costs new allocations afterwards."""
+_NOT_SPECULATED = frozenset({"plamo3"})
+"""Models of mlx-lm whose window is one token wider in a step of several tokens, so that draft tokens would change answers."""
 
 
 class Stepper(PipelineStage):
@@ -61,7 +64,9 @@ class Stepper(PipelineStage):
         self.sampler = MlxSampler()
         self.leads = seat.leads
         self.can_batch = stage.structure.batches
-        self.can_speculate = all(type(cache) is KVCache for cache in stage.make_cache())
+        can_replay = stage.recurrences is not None and seat.model_type not in _NOT_SPECULATED
+        self.can_speculate = can_replay and can_roll_back(stage.make_cache())
+        self.is_truncatable = is_truncatable(stage.make_cache())
         carried = stage.structure.carried_arrays
         self.inputs = carried[stage.start]
         self.outputs = () if stage.is_last else carried[stage.end]
@@ -69,6 +74,8 @@ class Stepper(PipelineStage):
         self.caches = CacheTable(stage, max_rows)
         self.group = seat.group
         """The tensor group of this stage, or None. Every rank runs the same steps on its own part of the caches."""
+        self._without_all_reduce = seat.group.disconnected if seat.group else nullcontext
+        """A context for rollbacks, which call layers."""
         self._layout: Layout = ()
         """Empty until the warm-up."""
         self._steps = 0
@@ -159,14 +166,16 @@ class Stepper(PipelineStage):
     def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> dict[int, Entry]:
         if control.operations:
             self._forget_decodes()
-        return self.caches.apply(control.operations, lengths, keep)
+        with self._without_all_reduce():
+            return self.caches.apply(control.operations, lengths, keep)
 
     def detach_all(self, lengths: Mapping[int, int]) -> dict[int, Entry]:
         self._forget_decodes()
         if self._is_in_step or not lengths:  # in a step, only some layers' caches have its tokens
             self._is_in_step = False
             self.caches.clear()
-        return self.caches.take_apart(lengths)
+        with self._without_all_reduce():
+            return self.caches.take_apart(lengths)
 
     def copy_cache(self, session: int, length: int) -> Entry | None:
         self._forget_decodes()
@@ -200,10 +209,11 @@ class Stepper(PipelineStage):
         cache = self.caches.cache_for(control.cache, numbers, length)
         self._is_in_step = True
         try:
-            if self._gpu is None:
-                outputs = self._run_layers(control, tokens, carried, cache, prepared)
-            else:
-                outputs = self._submit(self._gpu, control, tokens, carried)
+            with self.caches.stepping(control.cache, length - 1 if control.samples else 0):
+                if self._gpu is None:
+                    outputs = self._run_layers(control, tokens, carried, cache, prepared)
+                else:
+                    outputs = self._submit(self._gpu, control, tokens, carried)
         except BadInput as error:
             self._is_in_step = False
             raise ProtocolError(str(error)) from error

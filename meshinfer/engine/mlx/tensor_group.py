@@ -70,6 +70,16 @@ class TensorGroup:
             return _computed(_mlx_all_gather(own, group=self.mlx_group))
         return mx.concatenate(self.parts(own), axis=0)
 
+    @contextmanager
+    def disconnected(self) -> Generator[None]:
+        """A context for layers whose outputs are not needed: their all-reduces wait for no other rank."""
+        before = self.exchange, self.mlx_group
+        self.exchange = self.mlx_group = None
+        try:
+            yield
+        finally:
+            self.exchange, self.mlx_group = before
+
     def least(self, numbers: Sequence[int]) -> list[int]:
         """The least value of each number over all ranks."""
         ranks: Any = mx.stack(self.parts(mx.array(list(numbers), mx.int32))).min(axis=0).tolist()

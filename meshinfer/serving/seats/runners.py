@@ -343,7 +343,8 @@ class SeatRunners:
             micro_batches = min(micro_batches, len(placement.stages))
         fuses = all(fuses_attention(held.card, topology.by_id[node].arithmetic) for node in placement.node_ids)
         compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
-        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds)
+        rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
+        return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds, rolls_back=rolls_back)
 
     # --- messages and checks of runners ----------------------------------------------------------
 
