@@ -197,6 +197,8 @@ def activation_bytes(
 def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic) -> bool:
     """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory."""
     arithmetic = Arithmetic(arithmetic)
+    if card.extra:  # these models hold an indexer's scores, or a bias, for each head and pair of tokens
+        return False
     if arithmetic is not Arithmetic.AS_STORED:
         return arithmetic.has_kernels
     pair_flops = {layer.attention_flops_per_pair for layer in card.layers} - {0}

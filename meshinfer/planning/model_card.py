@@ -8,6 +8,7 @@ are.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -119,6 +120,12 @@ class ModelCard:
     """The draft model with which it is to be placed (`with_draft`). None in stored cards."""
     revision: Count = 0
     """`CARD_REVISION` of the release that described the model."""
+    extra: Annotated[str, sized(0, 32)] = ""
+    """The optional extra of meshinfer that a node needs to run it (`NodeCard.extras`). Empty: none."""
+
+    def runs_with(self, extras: Collection[str]) -> bool:
+        """Whether a node with these extras can run the model."""
+        return not self.extra or self.extra in extras
 
     @property
     def layer_count(self) -> int:

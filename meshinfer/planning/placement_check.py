@@ -64,6 +64,8 @@ def validate_placement(
         return refuse("nodes", preview_texts.are_leaving(topology, leaving))
     if unable := [node for node in nodes if placement.engine not in node.engines]:
         return refuse("build", preview_texts.without_engine(topology, placement.engine, unable))
+    if lacking := [node for node in nodes if not card.runs_with(node.extras)]:
+        return refuse("build", preview_texts.without_extra(topology, card, lacking))
     without = [node for node in nodes if not holds(node, card)]
     if without and (not may_fetch or missing_layers(topology.nodes, card)):
         return refuse("model", preview_texts.without_files(topology, card, without))

@@ -216,10 +216,12 @@ def _eligible(
         if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
     ]
     unable = [node for node in allowed if DEFAULT_ENGINE not in node.engines]
-    able = [node for node in allowed if DEFAULT_ENGINE in node.engines]
+    lacking = [node for node in allowed if DEFAULT_ENGINE in node.engines and not card.runs_with(node.extras)]
+    able = [node for node in allowed if DEFAULT_ENGINE in node.engines and card.runs_with(node.extras)]
     staying = [node for node in able if not node.takes_nothing]
     without = [node for node in staying if not may_fetch and not holds(node, card)]
     leave_out(unable, "build", partial(preview_texts.without_engine, topology, DEFAULT_ENGINE))
+    leave_out(lacking, "build", partial(preview_texts.without_extra, topology, card))
     leave_out(without, "model", partial(preview_texts.without_files, topology, card))
     leave_out([node for node in able if node.takes_nothing], "nodes", partial(preview_texts.are_leaving, topology))
 

@@ -494,6 +494,15 @@ def without_engine(topology: Topology, engine: str, nodes: Sequence[NodeCard]) -
     return f"The engine {engine} is not available on {names(topology, [node.node_id for node in nodes])}."
 
 
+def without_extra(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
+    """Nodes lack the optional extra that the model needs."""
+    lacking = [node.node_id for node in nodes]
+    return (
+        f"{card.model_id} needs the extra {card.extra}, which {names(topology, lacking)} {_verb(lacking, 'lacks', 'lack')}. "
+        f"Run `meshinfer extras install {card.extra}` there."
+    )
+
+
 def none_allowed(topology: Topology, constraints: Constraints) -> str:
     """The constraints exclude every node."""
     if not topology.nodes:

@@ -39,9 +39,12 @@ from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
 from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_uses, unchanged_tensors
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
+from meshinfer.engine.mlx.vlm.model import Block
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context
+from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
 from meshinfer.planning.model_card import CARD_REVISION, LayerCard, ModelCard, TensorBytes
@@ -125,6 +128,7 @@ def describe_with_uses(
         tensor_degrees=tensor_degrees(model, text),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         revision=CARD_REVISION,
+        extra=needed_extra(config),
     )
     divided = _divided_tensors(model, tensors, card.tensor_degrees)
     sizes = (tensors[tensor].nbytes for tensor in divided if uses[tensor] >= 0)
@@ -297,7 +301,7 @@ def _layer_cards(
         cost = sum((costs[index] for index in new), start=_CacheCost())
         seen = sum((costs[index] for index in wiring.cache_indices), start=_CacheCost())
         # Some layers get keys and values as arguments (Gemma 4): those of the latest layer with the same kind of attention.
-        if kind := _attention_kind(layer):
+        if not isinstance(layer, Block) and (kind := _attention_kind(layer)):
             seen = latest[kind] = seen if seen.per_token else latest.get(kind, seen)
         work = _work(layer, _visited_experts(text), conversions)
         cards.append(
@@ -306,7 +310,8 @@ def _layer_cards(
                 cost.per_token,
                 cost.tokens_limit if cost.per_token else seen.tokens_limit,
                 cost.state,
-                flops_per_token=2 * work.visited_elements + _SCAN_FLOPS * seen.state,
+                flops_per_token=2 * work.visited_elements * (layer.passes if isinstance(layer, Block) else 1)
+                + _SCAN_FLOPS * seen.state,
                 attention_flops_per_pair=2 * heads * (seen.widths + latent) if seen.widths else 0,
                 experts=work.experts,
                 experts_per_token=work.experts_per_token,
@@ -330,6 +335,8 @@ def _attention_kind(layer: nn.Module) -> tuple[object, ...]:
 
 def _recurrence(layer: nn.Module, own_caches: Sequence[Any]) -> str:
     """See `LayerCard.recurrence`. It follows from the shapes of the states, and from what the layer's code has imported."""
+    if isinstance(own_caches[0], WrappedCache):
+        return own_caches[0].elements.recurrence
     parts = [
         part for entry in own_caches for part in (entry.caches if isinstance(entry, caches.CacheList) else [entry])
     ]
@@ -361,11 +368,14 @@ def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, i
     for module in layer.modules():
         if "weight" not in module or (weight := module["weight"]).ndim < 2:
             continue  # norms and biases are a thousandth of the work
+        if type(module).__name__.endswith("Embedding"):
+            continue  # a token reads a few rows of an n-gram table
         if isinstance(module, BlockLayer):
             count = module.weight_count
         else:  # packed weights have one scale per group of elements
             count = module["scales"].size * module.group_size if "scales" in module else weight.size
-        if isinstance(module, SwitchLinear | QuantizedSwitchLinear):
+        # mlx-vlm has classes of its own with these names.
+        if isinstance(module, SwitchLinear | QuantizedSwitchLinear) or type(module).__name__.endswith("SwitchLinear"):
             experts = int(weight.shape[0])
             # Unknown number of experts per token: assume all, so that the prediction is too slow rather than too fast.
             chosen = min(visited or experts, experts)
@@ -383,7 +393,8 @@ def _prefill_elements(model: nn.Module, text: Mapping[str, Any], hidden: int) ->
     input and the residual stream, and for each chosen expert an output.
     """
     inner = _visited_width(text)
-    if not inner or any(isinstance(entry, caches.ArraysCache | caches.CacheList) for entry in make_prompt_cache(model)):
+    others = caches.ArraysCache | caches.CacheList | WrappedCache
+    if not inner or any(isinstance(entry, others) for entry in make_prompt_cache(model)):
         return 0
     operations = io.StringIO()
     mx.export_to_dot(operations, model(mx.zeros((1, _PROBE_TOKENS), mx.int32)))
@@ -439,6 +450,8 @@ def _measured_costs(model: nn.Module) -> list[_CacheCost]:
 
 def _cost(entry: Any) -> _CacheCost | None:
     """The size of one of mlx-lm's usual caches; None for another one."""
+    if isinstance(entry, WrappedCache):
+        return _CacheCost(entry.elements.per_token, state=entry.elements.fixed, widths=entry.elements.widths)
     if isinstance(entry, caches.CacheList):
         parts = [_cost(part) for part in entry.caches]
         return sum((part for part in parts if part), start=_CacheCost()) if all(parts) else None

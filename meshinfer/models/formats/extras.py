@@ -64,7 +64,7 @@ def check_extra(config: Mapping[str, Any], where: str) -> None:
     if VLM not in installed_extras():
         raise MissingExtra(
             f"{where} has the model type {config['model_type']}, which needs {VLM_PACKAGE} {VLM_VERSION}",
-            do=f"run `meshinfer install {VLM}` on this machine",
+            do=f"install it with `meshinfer extras install {VLM}`",
         )
 
 

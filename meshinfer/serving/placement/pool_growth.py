@@ -61,7 +61,7 @@ class PoolGrowth:
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
             for node in self._this_node.mesh.topology().nodes
-            if not node.takes_nothing and (not only_on or node.node_id in only_on)
+            if not node.takes_nothing and card.runs_with(node.extras) and (not only_on or node.node_id in only_on)
         ]
         key = (card.digest, *((each.node_id, each.memory_free_bytes) for each in nodes))
         known_for, longest = self._longest.get(card.model_id, ((), 0))

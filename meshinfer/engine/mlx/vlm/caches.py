@@ -25,6 +25,8 @@ class CacheElements:
     """Recurrent states and sliding windows."""
     widths: int = 0
     """Elements of keys and values that one query head reads for each token of the context."""
+    recurrence: str = "none"
+    """See `LayerCard.recurrence`."""
 
 
 class WrappedCache(_BaseCache):

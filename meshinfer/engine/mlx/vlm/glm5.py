@@ -47,7 +47,7 @@ class _Block(Block):
         args, attention = self.args, self.layer.self_attn
         if self.layer.is_linear:
             fixed = attention.projection_dim * (attention.head_dim + 3 * (attention.conv_kernel - 1))
-            return WrappedCache(ArraysCache(2), CacheElements(fixed=fixed))
+            return WrappedCache(ArraysCache(2), CacheElements(fixed=fixed, recurrence="delta"))
         # The last entry would be a cache of expanded keys and values, which `_attend` does not need.
         if attention.indexer is None:
             return WrappedCache([KVCache(), None], CacheElements(args.kv_lora_rank))

@@ -56,7 +56,7 @@ class _Block(Block):
         fixed = linear.value_dim * linear.head_k_dim + (linear.conv_kernel_size - 1) * linear.conv_dim
         if self.ngrams:
             fixed += self.layer.ple.short_conv_state_len * args.hc_count * args.hidden_size + 4 * args.ngram_size
-        return WrappedCache(ArraysCache(4 if self.ngrams else 2), CacheElements(fixed=fixed))
+        return WrappedCache(ArraysCache(4 if self.ngrams else 2), CacheElements(fixed=fixed, recurrence="delta"))
 
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         hidden, length = carried[0], tokens.shape[1]
