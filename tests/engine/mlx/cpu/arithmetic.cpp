@@ -5,8 +5,10 @@
 #include <random>
 #include <string>
 
+#include "activations.h"
 #include "attention.h"
 #include "elementwise.h"
+#include "recurrent.h"
 
 using namespace kernels;
 
@@ -102,10 +104,11 @@ struct Stored {
       for (size_t i = 0; i < meant.size(); ++i) {
         const uint32_t q = random_bits() & ((1u << bits) - 1);
         for (int b = 0; b < bits; ++b) values[(i * bits + b) / 8] |= (char)((q >> b & 1) << (i * bits + b) % 8);
-        meant[i] = q * scale[i / group] + bias[i / group];
+        const double fp4[] = {0, 0.5, 1, 1.5, 2, 3, 4, 6};
+        meant[i] = weights.is_fp4() ? (q & 8 ? -1 : 1) * fp4[q & 7] * scale[i / group] : q * scale[i / group] + bias[i / group];
       }
     }
-    weights.values = values.data(), weights.scales = scales.data(), weights.biases = biases.data();
+    weights.values = values.data(), weights.scales = scales.data(), weights.biases = (weights.is_fp4() ? scales : biases).data();
   }
 
   // Random numbers of about 1.
@@ -116,6 +119,10 @@ struct Stored {
     for (size_t i = 0; i < count; ++i) {
       if (weights.format == Format::f32) {
         std::memcpy(&stored[4 * i], &random[i], 4), meant[i] = random[i];
+        continue;
+      }
+      if (weights.is_fp4()) {
+        stored[i] = (char)(126 + random_bits() % 3), meant[i] = std::ldexp(1, (uint8_t)stored[i] - 127);
         continue;
       }
       const uint16_t one = weights.format == Format::f16 ? 0x3c00 : 0x3f80;
@@ -129,12 +136,12 @@ struct Stored {
 static void test_products(int every) {
   int tried = 0;
   for (int bits : {0, 3, 4, 5, 8})
-    for (Format format : {Format::f32, Format::bf16, Format::f16})
+    for (Format format : {Format::f32, Format::bf16, Format::f16, Format::fp4_scale})
       for (int group : {32, 64, 128})
         for (int rows : {1, 7, 75})
-          for (int count : {1, 2, 3, 5, 16, 17, 40}) {
-            if (tried++ % every) continue;
-            const int columns = 5 * group;  // a row ends in the middle of a register
+          for (int count : {1, 2, 3, 5, 7, 16, 17, 40}) {
+            if ((format == Format::fp4_scale && (bits != 4 || group != 32)) || tried++ % every) continue;
+            const int columns = (rows > N ? 9 : 5) * group;  // a row ends in the middle of a register
             const Stored w(rows, columns, bits, group, format);
             const std::vector<float> x = normal((size_t)count * columns);
             std::vector<const float*> inputs;
@@ -263,11 +270,67 @@ static void test_what_lies_between() {
   }
 }
 
+static void test_activations() {
+  std::vector<float> x = normal(101), out(x.size());
+  for (float& a : x) a *= 3;
+  const auto check = [&](const char* name, auto ours, auto exact) {
+    std::vector<double> expected;
+    for (double a : x) expected.push_back(exact(a));
+    map(ours, x.data(), out.data(), x.size());
+    compare(name, out, expected, 1e-6);
+  };
+  check("sigmoid", sigmoid, [](double a) { return 1 / (1 + std::exp(-a)); });
+  check("tanh", kernels::tanh, [](double a) { return std::tanh(a); });
+  check("erf", kernels::erf, [](double a) { return std::erf(a); });
+  check("exp", unbounded_exp, [](double a) { return std::exp(a); });
+  check("softplus", [](Floats a) { return log_add_exp(a, Floats{}); }, [](double a) { return std::log1p(std::exp(a)); });
+}
+
+static void test_recurrence(bool has_beta) {
+  for (int depth : {3, 37, 64}) {
+    constexpr int ROWS = 7;
+    std::vector<float> state = normal(ROWS * depth), y(ROWS);
+    std::vector<double> expected(state.begin(), state.end());
+    StateRows rows(state.data(), state.data(), ROWS, depth);
+    for (int t = 0; t < 3; ++t) {
+      const std::vector<float> q = normal(depth), k = normal(depth), v = normal(ROWS);
+      std::vector<float> decay = normal(depth);
+      for (float& a : decay) a = std::exp(-a * a);
+      const float beta = 0.25f;
+      rows.advance(q.data(), k.data(), v.data(), decay.data(), true, has_beta ? &beta : nullptr, y.data());
+      std::vector<double> results(ROWS);
+      for (int r = 0; r < ROWS; ++r) {
+        double* const s = &expected[r * depth];
+        double recalled = 0;
+        for (int i = 0; i < depth; ++i) s[i] *= decay[i], recalled += s[i] * k[i];
+        for (int i = 0; i < depth; ++i) s[i] += k[i] * (has_beta ? beta * (v[r] - recalled) : v[r]), results[r] += s[i] * q[i];
+      }
+      compare("recurrence", y, results), compare("its state", state, expected);
+    }
+  }
+}
+
+static void test_convolution() {
+  constexpr int CHANNELS = 37, TAPS = 4, TOKENS = 2;
+  const std::vector<float> x = normal((TOKENS + TAPS - 1) * CHANNELS), weights = normal(CHANNELS * TAPS);
+  std::vector<const float*> rows;
+  for (size_t i = 0; i < x.size(); i += CHANNELS) rows.push_back(&x[i]);
+  std::vector<float> out(TOKENS * CHANNELS);
+  std::vector<double> expected(out.size());
+  for (size_t i = 0; i < out.size(); ++i)
+    for (int j = 0; j < TAPS; ++j) expected[i] += x[i + j * CHANNELS] * weights[i % CHANNELS * TAPS + j];
+  convolve(rows.data(), TOKENS, 0, CHANNELS, weights.data(), TAPS, 1, out.data(), CHANNELS);
+  compare("convolution", out, expected);
+}
+
 int main(int count, char** arguments) {
   test_every_half_precision_number();
   test_products(count > 2 ? std::atoi(arguments[2]) : 1);
   if (count > 1) test_blocks(arguments[1]);
   for (int bits : {32, 16, 8}) test_attention(bits);
   test_what_lies_between();
+  test_activations();
+  for (bool has_beta : {true, false}) test_recurrence(has_beta);
+  test_convolution();
   return wrong > 0;
 }

@@ -38,7 +38,7 @@ NEWEST = ("x86-64-v4-vnni", "x86-64-v4", "x86-64-v3-vnni")
 @pytest.mark.skipif(COMPILER is None or platform.machine() != "x86_64", reason="needs g++ on an x86-64 machine")
 @pytest.mark.parametrize("level", X86_LEVELS)
 def test_the_arithmetic_compiles_for_each_level(level: str) -> None:
-    headers = ("linear.h", "attention.h", "elementwise.h")
+    headers = ("linear.h", "attention.h", "elementwise.h", "activations.h", "recurrent.h")
     source = "".join(f'#include "{HERE / header}"\n' for header in headers)
     command = [str(COMPILER), "-std=c++20", *compiler_options(level), "-fsyntax-only", "-x", "c++", "-"]
     done = subprocess.run(command, input=source, capture_output=True, text=True, check=False)
