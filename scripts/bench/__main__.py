@@ -39,6 +39,7 @@ class Section:
 
 SECTIONS = {
     "engine": Section("cpu --threads 2"),
+    "linear-attention": Section("linear_attention"),
     "pipeline": Section("rivals"),
     "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),
     "prefix-cache": Section("prefix_cache --stages 2"),

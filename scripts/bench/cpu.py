@@ -13,6 +13,7 @@ An idle machine is assumed.
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import os
 import statistics
@@ -73,19 +74,25 @@ def main() -> None:
                 for engine in [*(f"llama.cpp, {file.suffixes[-2][1:]}" for file in files), *engines]:
                     wanted = next((file for file in files if engine.endswith(file.suffixes[-2][1:])), None)
                     kind = "llama.cpp" if wanted else engine
-                    command = [sys.executable, "-m", "scripts.bench.cpu", "--context", str(options.context)]
-                    command += ["--llama", str(llama), "--child", kind, str(wanted or folder)]
-                    environment = os.environ | {"MESHINFER_THREADS": threads}
-                    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-                    if done.returncode:
-                        sys.exit(f"{engine}: {done.stderr[-800:]}")
-                    measured.setdefault((name, threads, engine), []).append(json.loads(done.stdout.splitlines()[-1]))
+                    rates = measure_in_process(kind, wanted or folder, llama, threads, options.context)
+                    measured.setdefault((name, threads, engine), []).append(rates)
     header("model, 4 bits", "threads", "engine", f"prefill of {options.context} tokens, tokens/s", "decode, tokens/s")
     for case, runs in measured.items():
         row(*case, *(spread(run[phase] for run in runs) for phase in ("prefill", "decode")))
 
 
 # --- engines --------------------------------------------------------------------------------------
+
+
+def measure_in_process(engine: str, model: Path, llama: Path, threads: str, context: int) -> dict[str, float]:
+    """Tokens/s of `prefill` and `decode`, with llama.cpp or one of `CHILDREN`."""
+    command = [sys.executable, "-m", "scripts.bench.cpu", "--context", str(context)]
+    command += ["--llama", str(llama), "--child", engine, str(model)]
+    environment = os.environ | {"MESHINFER_THREADS": threads}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(f"{engine}: {done.stderr[-800:]}")
+    return json.loads(done.stdout.splitlines()[-1])
 
 
 def _measure(
@@ -135,7 +142,7 @@ def _meshinfer(model: Path, context: int) -> dict[str, float]:
     from meshinfer.engine.mlx.captured_steps import CapturedSteps
     from meshinfer.engine.mlx.loader import load_seat
 
-    seat = load_seat(model, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights)
+    seat = load_seat(model, 0, None, computes_float32=True, keeps_weights=platform.keeps_weights, kv_format="f16")
 
     def reader() -> Callable[[list[int], bool], int]:
         cache = [entry.merge([entry]) for entry in seat.stage.make_cache()]
@@ -243,26 +250,27 @@ def store_float16(file: str) -> None:
     Path(f"{file}.new.safetensors").replace(file)
 
 
-def make_folder(target: str) -> None:
-    """The large model for mlx-lm: 4 bits in groups of 64, scales in bfloat16."""
+def make_folder(target: str, shape: dict[str, Any] = SHAPE) -> None:
+    """A model for mlx-lm with random weights: 4 bits in groups of 64, scales in bfloat16."""
     import mlx.core as mx
     from mlx import nn
     from mlx.utils import tree_flatten, tree_map_with_path
-    from mlx_lm.models import llama
 
-    model = llama.Model(llama.ModelArgs.from_dict(SHAPE))
+    module = importlib.import_module(f"mlx_lm.models.{shape['model_type']}")
+    model = module.Model(module.ModelArgs.from_dict(shape))
     nn.quantize(model, 64, 4)
 
     def filled(path: str, array: mx.array) -> mx.array:
         if array.dtype == mx.uint32:
             return mx.random.randint(0, 2**31 - 1, array.shape, dtype=mx.uint32) * 2
-        return mx.full(array.shape, {"scales": 0.004, "biases": -0.03}.get(path.rpartition(".")[2], 1.0), mx.bfloat16)
+        value = {"scales": 0.004, "biases": -0.03, "A_log": -2.3}.get(path.rpartition(".")[2], 1.0)
+        return mx.full(array.shape, value, mx.bfloat16)
 
     weights: Any = tree_flatten(tree_map_with_path(filled, model.parameters()))
     folder = Path(target)
     folder.mkdir(exist_ok=True)
     mx.save_safetensors(str(folder / "model.safetensors"), dict(weights), metadata={"format": "mlx"})
-    settings = SHAPE | {"quantization": {"group_size": 64, "bits": 4, "mode": "affine"}}
+    settings = shape | {"quantization": {"group_size": 64, "bits": 4, "mode": "affine"}}
     (folder / "config.json").write_text(json.dumps(settings), encoding="utf-8")
 
 
