@@ -468,6 +468,7 @@ def _first_card(
         tensor_groups=True,
         rolls_back=True,
         encodes_activations=True,
+        kv_formats=True,
         extras=installed_extras(),
         load=0.0,
         models=_shown(store.held()),

@@ -101,11 +101,12 @@ def _lost(
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
     # One session: a request reserves fewer of them when memory is short.
-    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk):
+    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk, placement.kv_format):
         return None
     workload = Workload(placement.context_tokens, 1, objective="fit")
+    constraints = Constraints(kv_cache=placement.kv_cache or "auto")
     preview = plan(
-        as_if_everywhere(left, card), card, workload, Constraints(), may_fetch=True, prefill_chunk_tokens=chunk
+        as_if_everywhere(left, card), card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk
     )
     if preview.plans:
         return None

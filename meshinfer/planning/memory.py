@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import accumulate
 
-from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, LayerCard, ModelCard
+from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, LayerCard, ModelCard, with_kv_format
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
@@ -55,7 +55,8 @@ def seat_memory(
     the caller knows whether that seat is freed before this one is loaded.
     """
     seat = placement.seats[seat_index]
-    arithmetic = node.arithmetic
+    arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
+    card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
     draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
     terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
@@ -81,6 +82,7 @@ def seat_memory(
         free_bytes=node.memory_free_bytes,
         state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
         snapshot_bytes=placement.snapshots * snapshot,
+        kv_format=card.kv_format,
     )
 
 
@@ -113,27 +115,24 @@ def cache_bytes(
     The cache of a sliding window holds the window and one prefill chunk until the next step trims it
     (mlx-lm's `RotatingKVCache`): with a window of 128 tokens and chunks of 512, five times the window.
     """
-    element = card.element_bytes(arithmetic)
-    untrimmed = sum(
-        layer.kv_elements_per_token * max(0, min(prefill_chunk_tokens, context_tokens - layer.kv_tokens_limit))
-        for layer in card.layers[start:end]
-        if layer.kv_tokens_limit
-    )
     # A batch is cut to its longest session when one joins or leaves, and grows from there by whole blocks. So it ends up to a
     # block above the context, on average half a block.
     above = CACHE_BLOCK_TOKENS // 2 if concurrency > 1 else 0
+    more = 0
+    for layer in card.layers[start:end]:
+        untrimmed = max(0, min(prefill_chunk_tokens, context_tokens - layer.kv_tokens_limit))
+        more += card.kv_bytes(layer.kv_elements_per_token, arithmetic) * (untrimmed if layer.kv_tokens_limit else above)
     full = card.cache_bytes(start, end, context_tokens, concurrency, arithmetic)
-    more = sum(layer.kv_elements_per_token for layer in card.layers[start:end] if not layer.kv_tokens_limit)
-    saved = SAVED_STATES * card.state_bytes(start, end)
-    return full + saved + above * more * concurrency * element + untrimmed * concurrency * element
+    return full + SAVED_STATES * card.state_bytes(start, end) + more * concurrency
 
 
 def snapshot_bytes(card: ModelCard, start: int, end: int, pool_tokens: int, arithmetic: bool | Arithmetic) -> int:
     """Size of one snapshot of layers `[start, end)`: the recurrent states and sliding windows of one session."""
     windows = sum(
-        layer.kv_elements_per_token * min(layer.kv_tokens_limit, pool_tokens) for layer in card.layers[start:end]
+        card.kv_bytes(layer.kv_elements_per_token, arithmetic) * min(layer.kv_tokens_limit, pool_tokens)
+        for layer in card.layers[start:end]
     )
-    return windows * card.element_bytes(arithmetic) + card.state_bytes(start, end)
+    return windows + card.state_bytes(start, end)
 
 
 def _bytes_per_rank(layer_bytes: Iterable[int], ranks: int) -> int:
@@ -164,6 +163,8 @@ def activation_bytes(
       Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
     - the second copy of a cache.
 
+    Attention that cannot read a KV cache as it is stored also holds one layer's keys and values in the engine's type.
+
     Decoding needs less, unless a GPU samples a large vocabulary for many sessions. Logits are computed for the
     last position only: 4 V bytes per session.
     """
@@ -187,11 +188,26 @@ def activation_bytes(
         copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
         scores = copies * heads * chunk * context_tokens * element
         peak = (8 * card.hidden_size + 4 * inner) * chunk * element + scores + growth
+    if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
+        decoded = with_kv_format(card, "f32")
+        peak += max(
+            decoded.cache_bytes(at, at + 1, context_tokens, concurrency, arithmetic) for at in distinct.values()
+        )
     if arithmetic is Arithmetic.AS_STORED:
         peak = max(peak, _SAMPLING_BYTES_PER_LOGIT * card.vocab_size * concurrency)
     logits = 4 * card.vocab_size * concurrency
     # Plus 10 % for allocator rounding, norms and rotary tables, which the sum leaves out.
     return (peak + logits) * 11 // 10
+
+
+def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:
+    """Whether the attention of the CPU kernels is the only reader of the model's KV caches."""
+    # With latent attention, each head computes with more numbers than the whole layer stores for a token.
+    is_latent = any(
+        layer.attention_flops_per_pair > 2 * card.attention_heads * layer.kv_elements_per_token > 0
+        for layer in card.layers
+    )
+    return arithmetic.has_kernels and not is_latent and card.model_type not in _OWN_ATTENTION
 
 
 def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic) -> bool:

@@ -8,6 +8,7 @@ are.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Annotated
@@ -16,6 +17,7 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.wire_ids import WireModelId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.kv_format import KvFormat, stored_bytes_per_element
 from meshinfer.topology.speed import BLOCK_KINDS
 
 Count = Annotated[int, between(0, 2**53)]
@@ -122,6 +124,10 @@ class ModelCard:
     """`CARD_REVISION` of the release that described the model."""
     extra: Annotated[str, sized(0, 32)] = ""
     """The optional extra of meshinfer that a node needs to run it (`NodeCard.extras`). Empty: none."""
+    has_own_caches: bool = False
+    """Its code has cache classes of its own, which know no KV formats."""
+    kv_format: KvFormat = "f32"
+    """The format in which its KV cache is counted (`with_kv_format`). The default in stored cards."""
 
     def runs_with(self, extras: Collection[str]) -> bool:
         """Whether a node with these extras can run the model."""
@@ -146,21 +152,29 @@ class ModelCard:
         return total + (self.head.resident(arithmetic) if last else 0)
 
     def element_bytes(self, arithmetic: bool | Arithmetic) -> int:
-        """Size of one number in activations and KV caches."""
+        """Size of one number in activations, and in keys and values before they are stored."""
         if arithmetic != Arithmetic.AS_STORED:
             return 4
         return 2 if self.weight_kind in BLOCK_KINDS else self.float_bytes_per_element  # earlier releases stored 4
+
+    def kv_element_bytes(self, arithmetic: bool | Arithmetic) -> float:
+        """Size of one number in a KV cache."""
+        return stored_bytes_per_element(self.kv_format, self.element_bytes(arithmetic))
+
+    def kv_bytes(self, elements: int, arithmetic: bool | Arithmetic) -> int:
+        """Size of this many numbers of one layer's KV cache."""
+        return math.ceil(elements * self.kv_element_bytes(arithmetic))
 
     def cache_bytes(
         self, start: int, end: int, context_tokens: int, sessions: int, arithmetic: bool | Arithmetic
     ) -> int:
         """Size of the KV caches and recurrent states of layers `[start, end)` for `sessions` full contexts."""
         tokens = -(-context_tokens // CACHE_BLOCK_TOKENS) * CACHE_BLOCK_TOKENS
-        elements = 0
+        size = 0
         for layer in self.layers[start:end]:
             grown = min(tokens, layer.kv_tokens_limit) if layer.kv_tokens_limit else tokens
-            elements += layer.kv_elements_per_token * grown
-        return (elements * self.element_bytes(arithmetic) + self.state_bytes(start, end)) * sessions
+            size += self.kv_bytes(layer.kv_elements_per_token, arithmetic) * grown
+        return (size + self.state_bytes(start, end)) * sessions
 
     def state_bytes(self, start: int, end: int) -> int:
         """Size of the recurrent states of one session in layers `[start, end)`."""
@@ -173,6 +187,16 @@ STATE_ELEMENT_BYTES = 4
 """Linear attention and Mamba keep their states in float32 on every device. Convolutions on a GPU need only half of it."""
 CACHE_BLOCK_TOKENS = 256
 """mlx-lm's KV cache grows in blocks of this size (`KVCache.step`), so contexts are rounded up to it."""
+
+
+def with_kv_format(card: ModelCard, kv_format: KvFormat) -> ModelCard:
+    """`card` and its draft model, counted with the KV caches that a runner has if it is asked for this format."""
+    draft = card.draft and with_kv_format(card.draft, kv_format)
+    if card.has_own_caches or card.model_type == "deepseek_v41":  # cards of earlier releases lack the field
+        kv_format = "f32"
+    return (
+        card if (kv_format, draft) == (card.kv_format, card.draft) else replace(card, kv_format=kv_format, draft=draft)
+    )
 
 
 def draft_of(card: ModelCard) -> str:

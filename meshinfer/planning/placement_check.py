@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cache
 from itertools import pairwise, permutations
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.planning import preview_texts
 from meshinfer.planning.all_reduce import can_add_up, sum_seconds
+from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
 from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
@@ -24,7 +26,9 @@ from meshinfer.planning.stage_hosts import StageHost
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import KvFormat, largest_format
 from meshinfer.topology.placement import DIRECT, Placement
 
 
@@ -105,8 +109,11 @@ def predict_placement(
     prefill_chunk_tokens: int = PREFILL_CHUNK_TOKENS,
 ) -> Prediction:
     """Predict the times of a valid placement on live nodes."""
-    kinds = {node.arithmetic for node in topology.nodes}
-    works = {arithmetic: model_work(card, arithmetic, placement.activations) for arithmetic in kinds}
+
+    @cache
+    def work(arithmetic: Arithmetic, kv_format: KvFormat) -> ModelWork:
+        return model_work(with_kv_format(card, kv_format), arithmetic, placement.activations)
+
     stages: list[StageAt] = []
     for stage in placement.stages:
         seats = [placement.seats[index] for index in stage]
@@ -115,6 +122,7 @@ def predict_placement(
         inner, assumed = None, ""
         if len(ranks) > 1:
             inner, assumed = slowest_link([link_rates(topology, a, b) for a, b in permutations(ranks, 2)])
+        kv_format = largest_format(node.kv_format_for(placement.kv_format) for node in nodes)
         stages.append(
             StageAt(
                 start=seats[0].start,
@@ -125,7 +133,7 @@ def predict_placement(
                 inner_assumed=assumed,
                 sum_seconds=sum_seconds(nodes, placement.channel),
                 in_ring=placement.channel != DIRECT,
-                work=works[max(node.arithmetic for node in nodes)],
+                work=work(max(node.arithmetic for node in nodes), kv_format),
             )
         )
     terms = ObjectiveTerms.of(workload, prefill_chunk_tokens)

@@ -12,6 +12,7 @@ from meshinfer.base.wire_ids import WireModelId, WireNodeId
 from meshinfer.planning.downloads import Fetch, HubDownload
 from meshinfer.planning.prediction import Prediction
 from meshinfer.topology.card import Count
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
 
@@ -33,6 +34,8 @@ class SeatMemory:
     """The part of `cache_bytes` for recurrent states."""
     snapshot_bytes: Annotated[int, at_least(0)] = 0
     """The part of `cache_bytes` for snapshots."""
+    kv_format: KvFormat = "f32"
+    """That of the placement, unless the node or the model knows no KV formats."""
 
     @property
     def need_bytes(self) -> int:
@@ -166,6 +169,7 @@ def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:
             "node_id": seat.node_id,
             "weight_bytes": seat.weight_bytes,
             "kv_bytes": seat.cache_bytes,
+            "kv_cache": seat.kv_format,
             "state_bytes": seat.state_bytes,
             "snapshot_bytes": seat.snapshot_bytes,
             "activation_bytes": seat.activation_bytes,

@@ -15,6 +15,7 @@ use of memory. Further rules:
   `cost.HYSTERESIS`: all its nodes wait for the slowest link of the moment, many times per token.
 - Activations are exact unless the operator allows more. With `auto`, they are encoded only if J falls by more than
   `cost.HYSTERESIS`.
+- With `kv_cache="auto"`, the KV cache has 8 bits only if there is no plan with the default format.
 - Stages leave room for snapshots, unless the model then does not fit, or J falls by more than `cost.HYSTERESIS` without them.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
 - Memory that a node's card reports as promised counts as used. To repair or replace an instance, the caller passes a
@@ -105,8 +106,13 @@ def plan(
         if constraints.activations != "auto":
             return Preview((), (preview_texts.refusal("build", exact_only),))
         constraints = replace(constraints, activations="exact")
+    plan_with = partial(plan, may_fetch=may_fetch, prefill_chunk_tokens=prefill_chunk_tokens, running=running)
+    if constraints.kv_cache == "auto":
+        usual = plan_with(topology, card, workload, replace(constraints, kv_cache=""))
+        if usual.plans or not any(node.kv_formats for node in topology.nodes):
+            return usual
+        return _for_lack_of_memory(plan_with(topology, card, workload, replace(constraints, kv_cache="q8")), workload)
     if constraints.activations == "auto":
-        plan_with = partial(plan, may_fetch=may_fetch, prefill_chunk_tokens=prefill_chunk_tokens, running=running)
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
     topology = _limited(topology, constraints)
@@ -169,6 +175,8 @@ def _search(
     if not with_groups and (why_none := preview_texts.unasked_groups(topology, card, constraints, workload, nodes)):
         refusals.append(replace(preview_texts.refusal("tensor", why_none), strategy="tensor"))
     plans = _best_first([each for _, each in pipelines], with_groups)
+    if running and constraints.kv_cache not in {"", running.kv_cache}:
+        running = None
     kept = running and _kept(running, plans, topology, card, workload, prefill_chunk_tokens)
     if kept:
         plans = [kept, *(each for each in plans if each.placement != kept.placement)][:MAX_PLANS]
@@ -237,6 +245,18 @@ def _eligible(
 
 
 # --- the chosen plan and its alternatives -------------------------------------------------------
+
+
+def _for_lack_of_memory(in_8_bits: Preview, workload: Workload) -> Preview:
+    """The preview with the reason for its 8-bit KV cache, or with the note that this is not enough either."""
+    if in_8_bits.plans:
+        best, *others = in_8_bits.plans
+        why = f"the KV cache has 8 bits, because the model and {workload.pool_tokens:,} tokens do not fit with 16"
+        return replace(in_8_bits, plans=(replace(best, reason=f"{best.reason}; {why}"), *others))
+    first, *rest = in_8_bits.refusals
+    if any(seat.kv_format == "q8" for seat in first.memory):
+        first = replace(first, explanation=f"{first.explanation} This is with the KV cache in 8 bits.")
+    return replace(in_8_bits, refusals=(first, *rest))
 
 
 def _best_encoding(previews: Sequence[Preview]) -> Preview:

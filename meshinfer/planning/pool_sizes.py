@@ -10,12 +10,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import cache
 
 from meshinfer.planning.cut_points import boundaries, furthest
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.workload import Workload
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
 HEADROOM_TOKENS = 256
 """Space for the response that a session should have when it starts. A longer response grows the pool later."""
@@ -61,15 +64,23 @@ def with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
     return replace(workload, context_tokens=min(context, most))
 
 
-def longest_context(card: ModelCard, nodes: Iterable[NodeCard], prefill_chunk_tokens: int) -> int:
+def longest_context(
+    card: ModelCard, nodes: Iterable[NodeCard], prefill_chunk_tokens: int, kv_format: KvFormat = DEFAULT_KV_FORMAT
+) -> int:
     """The longest single conversation that the free memory of `nodes` holds, up to the model's limit. 0: none."""
     largest_first = sorted(nodes, key=lambda node: -node.memory_free_bytes)[: card.layer_count]
     limit = context_limit(card)
     above = Workload(limit + CONTEXT_STEP, 1)
-    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens))
+    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens, kv_format))
 
 
-def context_that_fits(card: ModelCard, workload: Workload, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> int:
+def context_that_fits(
+    card: ModelCard,
+    workload: Workload,
+    nodes: Sequence[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
+) -> int:
     """Longest context below that of `workload` with which `nodes`, in this order, hold the model. 0: none.
 
     Only this order is tried, so another may allow a slightly longer context. Memory grows with the context, so a binary
@@ -77,25 +88,36 @@ def context_that_fits(card: ModelCard, workload: Workload, nodes: Sequence[NodeC
     """
 
     def is_too_long(steps: int) -> bool:
-        return not fits_in_order(card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens)
+        return not fits_in_order(
+            card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens, kv_format
+        )
 
     shorter = range(1, -(-workload.context_tokens // CONTEXT_STEP))
     return CONTEXT_STEP * bisect_left(shorter, True, key=is_too_long)
 
 
 def fits_in_order(
-    card: ModelCard, context_tokens: int, concurrency: int, nodes: Sequence[NodeCard], prefill_chunk_tokens: int
+    card: ModelCard,
+    context_tokens: int,
+    concurrency: int,
+    nodes: Sequence[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
 ) -> bool:
     """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
     not.
     """
     bounds = boundaries(card)
-    needs = {
-        arithmetic: RangeNeeds.of(card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
-        for arithmetic in {node.arithmetic for node in nodes}
-    }
+
+    @cache
+    def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:
+        return RangeNeeds.of(
+            with_kv_format(card, stored), context_tokens, concurrency, arithmetic, prefill_chunk_tokens
+        )
+
     reached = 0
     for node in nodes:
-        capacity = NodeCapacity(needs[node.arithmetic], node.runner_overhead_bytes, node.memory_free_bytes)
+        own = needs(node.arithmetic, node.kv_format_for(kv_format))
+        capacity = NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes)
         reached = furthest(capacity, bounds)[reached]
     return reached == len(bounds) - 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import Literal
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.all_reduce import sum_seconds
@@ -26,6 +27,7 @@ from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Seat, Strategy
 from meshinfer.topology.speed import LinkSpeed
 
@@ -37,7 +39,7 @@ class Problem:
         topology: all live nodes.
         card: the model.
         workload: the memory to reserve and the requests to optimise for.
-        constraints: only `layers`, `strategy` and `activations` are used here.
+        constraints: only `layers`, `strategy`, `activations` and `kv_cache` are used here.
         nodes: the nodes that may take part, sorted by id.
         prefill_chunk_tokens: as in the nodes' settings.
         channel: for the all-reduce of tensor groups; also of a pipeline over MLX's ring.
@@ -66,6 +68,8 @@ class Problem:
         self.index_of = {node.node_id: index for index, node in enumerate(nodes)}
         asked = constraints.activations
         self.activations: ActivationEncoding = asked if asked and asked != "auto" else "exact"
+        self._kv_cache: Literal["", KvFormat] = "" if constraints.kv_cache == "auto" else constraints.kv_cache
+        self.kv_format: KvFormat = self._kv_cache or DEFAULT_KV_FORMAT
         terms = self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots
         self._snapshots = snapshots
         self.stage_hosts = StageHosts(card, workload, *terms)
@@ -114,6 +118,7 @@ class Problem:
                 # again.
                 fetch_bytes_per_second=0.0 if has_some(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
                 layers=self._layers.get(node.node_id, 0),
+                kv_format=node.kv_format_for(self.kv_format),
             )
         return self._traits[index]
 
@@ -206,6 +211,7 @@ class Problem:
             draft=draft_of(self.card),
             activations=self.activations if len(stages) > 1 else "exact",
             snapshots=self._snapshots,
+            kv_cache=self._kv_cache,
         )
 
 

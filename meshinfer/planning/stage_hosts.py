@@ -28,12 +28,13 @@ from meshinfer.planning.cost import (
 from meshinfer.planning.cut_points import furthest
 from meshinfer.planning.measured import NodeRates
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.objective import ObjectiveTerms, picoseconds
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.kv_format import KvFormat, largest_format
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 
 REQUESTS_PER_MOVE = 100
@@ -114,6 +115,7 @@ class NodeTraits:
     """Rate at which it would fetch the model's files from another node. 0: it has them."""
     layers: int = 0
     """Number of layers that the operator has set for it. 0: any."""
+    kv_format: KvFormat = "f32"
 
 
 class StageHosts:
@@ -136,23 +138,24 @@ class StageHosts:
         self._snapshots = snapshots
         self._prefill_chunk_tokens = prefill_chunk_tokens
         self._activations: ActivationEncoding = activations
-        self._works: dict[int, ModelWork] = {}
-        self._needs: dict[tuple[int, int], RangeNeeds] = {}
+        self._works: dict[tuple[int, KvFormat], ModelWork] = {}
+        self._needs: dict[tuple[int, KvFormat, int], RangeNeeds] = {}
         self._reach: dict[tuple[int, int], tuple[int, ...]] = {}
         self._tables: dict[object, tuple[tuple[int, ...], ...]] = {}
 
-    def work(self, arithmetic: bool | Arithmetic) -> ModelWork:
-        """The model's work on engines with this arithmetic."""
-        if arithmetic not in self._works:
-            self._works[arithmetic] = model_work(self._card, arithmetic, self._activations)
-        return self._works[arithmetic]
+    def work(self, arithmetic: bool | Arithmetic, kv_format: KvFormat = "f32") -> ModelWork:
+        """The model's work on engines with this arithmetic and KV format."""
+        key = arithmetic, kv_format
+        if key not in self._works:
+            self._works[key] = model_work(with_kv_format(self._card, kv_format), arithmetic, self._activations)
+        return self._works[key]
 
     def capacity(self, traits: NodeTraits, ranks: int = 1) -> NodeCapacity:
         """Memory of a node for one seat in a group of `ranks`."""
-        key = traits.arithmetic, ranks
+        key = traits.arithmetic, traits.kv_format, ranks
         if key not in self._needs:
             self._needs[key] = RangeNeeds.of(
-                self._card,
+                with_kv_format(self._card, traits.kv_format),
                 self._workload.context_tokens,
                 self._workload.concurrency,
                 traits.arithmetic,
@@ -194,7 +197,8 @@ class StageHosts:
         terms, bounds = self.terms, self.bounds
         speeds = tuple(traits.rates.layers for traits in ranks)
         # A group with one engine that computes in float32 sends float32.
-        work = self.work(max(traits.arithmetic for traits in ranks))
+        kv_format = largest_format(traits.kv_format for traits in ranks)
+        work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
         chunk, run = self._prefix_sums(work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks))
         stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
         overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))

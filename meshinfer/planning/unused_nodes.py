@@ -90,7 +90,7 @@ def mesh_too_small(problem: Problem) -> Refusal:
 def fitting_context(problem: Problem) -> int:
     # With a shorter context, nodes that cannot hold any block now may hold some. So all nodes count.
     nodes = _by_free_memory(problem.nodes)[:MAX_REFUSALS_PER_NODE]
-    return context_that_fits(problem.card, problem.workload, nodes, problem.prefill_chunk_tokens)
+    return context_that_fits(problem.card, problem.workload, nodes, problem.prefill_chunk_tokens, problem.kv_format)
 
 
 def too_small_nodes(problem: Problem) -> list[NodeCard]:

@@ -19,10 +19,11 @@ ASSUMED_WEIGHTS_PER_PACKED_BYTE = 2
 def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
     """The work of `card` on one kind of engine. Equal layers share one object."""
     element = card.element_bytes(arithmetic)
+    kv_element = card.kv_element_bytes(arithmetic)
     distinct = dict.fromkeys(card.layers)
     # Cards do not show the rarer obstacles, such as latent attention. Calibration by real steps corrects for them.
     is_captured = not any(layer.kv_tokens_limit or layer.state_elements for layer in distinct)
-    layers = {layer: layer_work(layer, arithmetic, element, is_captured) for layer in distinct}
+    layers = {layer: layer_work(layer, arithmetic, element, is_captured, kv_element) for layer in distinct}
     lm_head = card.embedding if card.tied_embeddings else card.head
     row = card.embedding_row.resident(arithmetic)
     carried = card.activation_elements_per_token or card.hidden_size
@@ -37,16 +38,20 @@ def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: Acti
 
 
 def layer_work(
-    layer: LayerCard, arithmetic: bool | Arithmetic, element_bytes: int, is_captured: bool = False
+    layer: LayerCard,
+    arithmetic: bool | Arithmetic,
+    element_bytes: int,
+    is_captured: bool = False,
+    kv_element_bytes: float = 0,
 ) -> LayerWork:
-    """The work of one layer with `element_bytes` per cache element."""
+    """The work of one layer with `element_bytes` per cache element, or `kv_element_bytes` in keys and values."""
     weights, expert = layer.weights.resident(arithmetic), layer.expert.resident(arithmetic)
     # A card from another node may claim experts larger than its whole layer.
     experts = layer.experts if expert and layer.experts * expert <= weights else 0
     return LayerWork(
         dense_bytes=float(weights - experts * expert),
         flops_per_token=float(layer.flops_per_token or _estimated_flops(layer.weights)),
-        cache_bytes_per_token=float(layer.kv_elements_per_token * element_bytes),
+        cache_bytes_per_token=float(layer.kv_elements_per_token * (kv_element_bytes or element_bytes)),
         cache_tokens_limit=layer.kv_tokens_limit,
         state_bytes=float(layer.state_elements * element_bytes),
         attention_flops_per_pair=float(layer.attention_flops_per_pair),

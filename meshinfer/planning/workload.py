@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
 Objective = Literal["latency", "throughput", "fit"]
@@ -63,8 +64,13 @@ class Constraints:
     placement with another encoding is accepted."""
     channel: Literal["", ChannelKind] = ""
     """Only placements over this channel."""
+    kv_cache: Literal["", KvFormat, "auto"] = ""
+    """The format of the KV cache. Empty: the default. `auto`: the default if that fits, else `q8`. Both accept a running
+    placement with any format."""
 
     @classmethod
     def like(cls, running: Placement) -> Constraints:
-        """For a placement that replaces or supplements `running`: it may encode activations only if that one does."""
-        return cls(activations="" if running.activations == "exact" else "auto")
+        """For a placement that replaces or supplements `running`: it may encode activations only if that one does, and has
+        its KV format.
+        """
+        return cls(activations="" if running.activations == "exact" else "auto", kv_cache=running.kv_cache)

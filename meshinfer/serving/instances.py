@@ -90,7 +90,9 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
             # A card counts only for its own node's seats in complete placements, so a wrong card hides no other
             # instance.
             if placement and seat.epoch != AHEAD and _holds(card.node_id, seat, placement):
-                placements[(seat.instance_id, seat.epoch)][seat.placement_id] = placement
+                copies = placements[seat.instance_id, seat.epoch]
+                if card.kv_formats or seat.placement_id not in copies:  # earlier releases drop newer fields
+                    copies[seat.placement_id] = placement
     claims: dict[InstanceId, list[tuple[int, str]]] = defaultdict(list)
     for (instance_id, epoch), rivals in placements.items():
         claims[instance_id] += [(epoch, placement_id) for placement_id in rivals]

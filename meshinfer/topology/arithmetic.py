@@ -9,11 +9,11 @@ class Arithmetic(IntEnum):
     """Parameters also accept whether everything is float32, as in the first release: False and True are the first two."""
 
     AS_STORED = 0
-    """Weights, activations and KV caches have the float type of the file (GPUs)."""
+    """Weights and activations have the float type of the file (GPUs)."""
     FLOAT32 = 1
-    """Everything is converted to float32 (CPUs without the CPU kernels)."""
+    """Weights and activations are converted to float32 (CPUs without the CPU kernels)."""
     FLOAT32_OVER_STORED = 2
-    """Activations and KV caches are float32, weights stay as in the file (CPUs with the CPU kernels)."""
+    """Activations are float32, weights stay as in the file (CPUs with the CPU kernels)."""
 
     @classmethod
     def of(cls, computes_float32: bool, keeps_weights: bool) -> Arithmetic:

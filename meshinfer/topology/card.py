@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement
 from meshinfer.topology.speed import NodeSpeed
@@ -184,7 +185,7 @@ class NodeCard:
     runner_overhead_bytes: Count
     """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
     computes_float32: bool
-    """The engine computes in float32: activations and KV caches take 4 bytes per element. For the device, see `is_cpu`."""
+    """The engine computes in float32: activations take 4 bytes per element. For the device, see `is_cpu`."""
     load: Annotated[float, finite(0)]
     """Share of all cores' time that programs other than this node's agent and runners use, smoothed over half a minute.
     Not the system's load average: that includes the runners, and counts a process that waits briefly like one that
@@ -236,6 +237,12 @@ class NodeCard:
     """The optional extras of meshinfer that are installed there. Some models need one (`ModelCard.extra`)."""
     rolls_back: bool = field(default=False, kw_only=True)
     """Its runners can roll back recurrent states and sliding windows, for speculative decoding. Earlier releases cannot."""
+    kv_formats: bool = field(default=False, kw_only=True)
+    """Its runners store KV caches in the format that a placement names."""
+
+    def kv_format_for(self, wanted: KvFormat) -> KvFormat:
+        """The format in which it stores the KV cache of a placement that names `wanted`."""
+        return wanted if self.kv_formats else "f32"
 
     @property
     def machine_id(self) -> str:

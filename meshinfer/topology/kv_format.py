@@ -7,14 +7,22 @@ q8: whole numbers from -127 to 127 in groups of neighbouring elements, each grou
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from collections.abc import Iterable
+from typing import Final, Literal, get_args
 
 KvFormat = Literal["f32", "f16", "q8"]
+"""In the order of falling size."""
+
+DEFAULT_KV_FORMAT: Final = "f16"
 
 GROUP: Final = 32
 """Elements that share a scale in `q8`, as in llama.cpp's q8_0. The last group of a head also takes the rest of its width. A
 few elements of a key are far larger than the others, which lose more precision in a larger group."""
 SCALE_BYTES: Final = 2
+
+
+def largest_format(formats: Iterable[KvFormat]) -> KvFormat:
+    return min(formats, key=get_args(KvFormat).index)
 
 
 def stored_bytes_per_element(kv_format: KvFormat, computed_bytes: int) -> float:

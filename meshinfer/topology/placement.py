@@ -15,6 +15,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, PlacementId, digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
 Strategy = Literal["pipeline", "tensor", "hybrid"]
 ChannelKind = Literal["libp2p", "mlx-ring", "mlx-jaccl"]
@@ -75,6 +76,13 @@ class Placement:
     snapshots: Annotated[int, between(0, 2**16)] = field(default=0, compare=False)
     """Snapshots of recurrent states and sliding windows for which every seat has memory beside the pool. The planner sets it
     from the free memory (`planning.snapshots`). Not part of the id."""
+    kv_cache: Literal["", KvFormat] = ""
+    """The format of the KV cache, which later epochs keep. Empty: the default, which becomes `q8` if memory gets short. Not
+    part of the id: nodes of earlier releases drop the field, and store what they compute."""
+
+    @property
+    def kv_format(self) -> KvFormat:
+        return self.kv_cache or DEFAULT_KV_FORMAT
 
     @cached_property
     def placement_id(self) -> PlacementId:

@@ -25,6 +25,8 @@ def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields.pop("snapshots", None)  # follows from the free memory when it is posted
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
+    if not placement.kv_cache:
+        fields.pop("kv_cache", None)
     if fields.get("engine") == "mlx":
         del fields["engine"]  # the default; earlier releases reject unknown fields
     return {"placement_id": placement.placement_id, **fields}

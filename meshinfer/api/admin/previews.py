@@ -31,6 +31,7 @@ def _plan_to_json(model_id: ModelId, plan: Plan) -> dict[str, Any]:
         "instance_meta": INSTANCE_META[placement.channel],
         "memory_delta_by_node": _memory_by_node(plan.memory),
         "memory": memory_to_json(plan.memory),
+        "kv_cache": placement.kv_format,
         "nodes": list(placement.node_ids),
         "seats": placement_to_json(placement)["seats"],
         "error": None,

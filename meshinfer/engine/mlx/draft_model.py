@@ -26,6 +26,7 @@ from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.pipeline.prefix_cache import shared_length
+from meshinfer.topology.kv_format import KvFormat
 
 
 class DraftModel:
@@ -55,6 +56,10 @@ class DraftModel:
     def set_limit(self, tokens: int) -> None:
         """Follow no text that is longer: memory is reserved for this many tokens."""
         self._context_tokens = min(self._longest_tokens, tokens)
+
+    def set_kv_format(self, kv_format: KvFormat) -> None:
+        self._stage.kv_format = kv_format
+        self.forget()
 
     def forget(self) -> None:
         """Free the caches. Call this before another session is followed."""

@@ -104,6 +104,7 @@ class MlxEngine(Engine):
             keeps_weights=platform.keeps_weights,
             progress=progress,
             still_come=files_pending,
+            kv_format=placement.kv_format,
         )
         self._stepper = stepper = Stepper(
             loaded,
@@ -123,6 +124,8 @@ class MlxEngine(Engine):
     def rebind(self, load: LoadSeat) -> None:
         if self._stepper is not None and self._stepper.draft is not None and not load.placement.draft:
             self._drop_draft(self._stepper)
+        if self._stepper is not None:
+            self._stepper.set_kv_format(load.placement.kv_format)
         self._bound_queued_work(load)
 
     def sampler(self) -> Sampler:
@@ -168,6 +171,7 @@ def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress
             computes_float32=platform.computes_float32,
             keeps_weights=platform.keeps_weights,
             progress=lambda own, total, following: progress(done + own, done + total, following),
+            kv_format=load.placement.kv_format,
         )
     except MeshinferError as error:
         log.warning("the draft model cannot be loaded: %s", error)

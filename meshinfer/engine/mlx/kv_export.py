@@ -4,6 +4,7 @@
     sliding window     the whole window at the end of the range, oldest token first
     recurrent state    the state at the end of the range
 
+Keys and values travel as they are stored, with the name of their format (`topology.kv_format`).
 MLX does not check shapes when it writes into a cache, so an import validates each array against the stage's `Layout`.
 """
 
@@ -19,6 +20,7 @@ from mlx_lm.models.cache import ArraysCache, KVCache, RotatingKVCache
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.kv_cache import Entry, parts_of
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import TensorSpec
 
@@ -32,6 +34,7 @@ class _Exported:
     end: int
     parts: list[list[tuple[str, tuple[int, ...], bytes]]]
     """For each of mlx-lm's caches: type, shape and content of its arrays."""
+    kv_format: KvFormat = "f32"
 
 
 def layout_of(entry: Entry) -> Layout:
@@ -39,7 +42,7 @@ def layout_of(entry: Entry) -> Layout:
     return [[spec_of(array) for array in _arrays(part)] for own in entry.distinct for part in parts_of(own)]
 
 
-def export_entry(entry: Entry, start: int) -> bytes:
+def export_entry(entry: Entry, start: int, kv_format: KvFormat = "f32") -> bytes:
     """Positions `[start, entry.length)`. Raises BadInput if the model has other kinds of caches."""
     parts: list[list[tuple[str, tuple[int, ...], bytes]]] = []
     for part in _known_parts(entry):
@@ -50,12 +53,14 @@ def export_entry(entry: Entry, start: int) -> bytes:
             window: Any = part
             arrays = [window._temporal_order(array) for array in arrays]  # noqa: SLF001 - mlx-lm has no public way
         parts.append([(spec_of(array).dtype, array.shape, bytes(to_bytes(array))) for array in arrays])
-    return encode(_Exported(start, entry.length, parts))
+    return encode(_Exported(start, entry.length, parts, kv_format))
 
 
-def import_entry(entry: Entry, data: bytes, layout: Layout) -> None:
+def import_entry(entry: Entry, data: bytes, layout: Layout, kv_format: KvFormat = "f32") -> None:
     """Append the positions in `data`. Raises ProtocolError if they do not continue `entry`, which is then unusable."""
     exported = decode(_Exported, data, len(data))
+    if exported.kv_format != kv_format:
+        raise ProtocolError(f"a KV cache in the format {exported.kv_format}", expected=f"this stage's, {kv_format}")
     start, end = exported.start, exported.end
     if not entry.length == start < end or [len(part) for part in exported.parts] != [len(part) for part in layout]:
         raise ProtocolError(

@@ -13,7 +13,7 @@ A token's scales lie in its row, so merging, filtering, trimming and rotating a 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -28,6 +28,13 @@ from meshinfer.topology.kv_format import GROUP, SCALE_BYTES, KvFormat
 
 KeysAndValues = tuple[mx.array, mx.array]
 
+_CONVERTING = (
+    caches.KVCache,
+    caches.RotatingKVCache,
+    caches.ChunkedKVCache,
+    caches.BatchKVCache,
+    caches.BatchRotatingKVCache,
+)
 _LARGEST_INT8 = 127
 _LARGEST_FLOAT16 = 65504.0
 """Larger numbers are stored as this one: an infinite key would make all later tokens NaN."""
@@ -88,6 +95,13 @@ def read_in_format(keys_and_values: Callable[..., KeysAndValues]) -> Callable[..
     return converting
 
 
+def knows_formats(own: Any) -> bool:
+    """Whether one of a model's caches stores keys and values in the stage's format, or has none."""
+    if isinstance(own, caches.CacheList):
+        return all(map(knows_formats, own.caches))
+    return isinstance(own, (*_CONVERTING, caches.ArraysCache))
+
+
 def _encode(array: mx.array, kv_format: KvFormat, has_kernels: bool) -> mx.array:
     if kv_format == "f16" and array.dtype != mx.float32:
         return array
@@ -142,13 +156,11 @@ def _has_library() -> bool:
     return hasattr(ctypes.CDLL(None), "meshinfer_use_threads")
 
 
-def _convert_in(*classes: Any) -> None:
+def _convert_in(classes: Iterable[Any]) -> None:
     """Change the classes themselves, because mlx-lm creates them by name when it merges and extracts caches."""
     for each in classes:
         each.update_and_fetch = stored_in_format(each.update_and_fetch)
         each.keys_and_values = read_in_format(each.keys_and_values)
 
 
-_convert_in(
-    caches.KVCache, caches.RotatingKVCache, caches.ChunkedKVCache, caches.BatchKVCache, caches.BatchRotatingKVCache
-)
+_convert_in(_CONVERTING)

@@ -45,6 +45,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.steps import StepControl
@@ -142,6 +143,15 @@ class Stepper(PipelineStage):
         if isinstance(self.draft, DraftModel):
             self.draft.set_limit(context_tokens)
 
+    def set_kv_format(self, kv_format: KvFormat) -> None:
+        """Take the KV format of an epoch, while no session runs. A prefix cache in another format is dropped."""
+        if kv_format == self.stage.kv_format:
+            return
+        self.clear()
+        self.stage.kv_format, self._layout, self.cache_sizes = kv_format, (), []
+        if isinstance(self.draft, DraftModel):
+            self.draft.set_kv_format(kv_format)
+
     def warm_up(self, tokens: int) -> None:
         entry = self.new_cache()
         self.stage.warm_up(tokens, entry.full())
@@ -182,12 +192,12 @@ class Stepper(PipelineStage):
         return self.caches.copy_of(session, length)
 
     def export_cache(self, cache: Entry, start: int) -> bytes:
-        return export_entry(cache, start)
+        return export_entry(cache, start, self.stage.kv_format)
 
     def import_cache(self, cache: Entry, data: bytes) -> None:
         if not self._layout:
             self.warm_up(1)
-        import_entry(cache, data, self._layout)
+        import_entry(cache, data, self._layout, self.stage.kv_format)
 
     def batches(self) -> dict[int, int]:
         return self.caches.caches_by_session()

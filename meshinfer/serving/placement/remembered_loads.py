@@ -168,8 +168,11 @@ class RememberedLoads:
 
 
 def _stored_form(ask: Place) -> dict[str, Any]:
-    """An entry of the file. The default engine is omitted, so that files keep the format that they had before engines."""
+    """An entry of the file. The default engine and KV format are omitted, so that files keep their earlier format."""
     entry: dict[str, Any] = msgspec.to_builtins(ask)
     if ask.placement is not None and ask.placement.engine == DEFAULT_ENGINE:
         del entry["placement"]["engine"]
+    for part in (entry["constraints"], entry["placement"]):
+        if part and not part["kv_cache"]:
+            del part["kv_cache"]
     return entry

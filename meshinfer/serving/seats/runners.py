@@ -25,7 +25,7 @@ from meshinfer.base.errors import MeshinferError, OutOfMemory
 from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_memory
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.reachability import report_unanswered_dial
@@ -237,7 +237,7 @@ class SeatRunners:
             bind_host=settings.channel_host,
             prefill_chunk_tokens=settings.prefill_chunk_tokens,
             memory_limit_bytes=own.memory_usable_bytes,
-            prefill_bytes=activation_bytes(card, *terms) if card else 0,
+            prefill_bytes=activation_bytes(with_kv_format(card, placement.kv_format), *terms) if card else 0,
             in_flight=self._in_flight(held),
             draft_path=str(draft_path or ""),
             working_bytes=self._working_bytes(held),
