@@ -186,6 +186,17 @@ class SequenceCache(Protocol):
         ...
 
 
+class Snapshot(Protocol):
+    """The parts of a `SequenceCache` that cannot be truncated, as they were at an earlier length. It never changes."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    def restore(self, cache: Any) -> None:
+        """Take a detached cache back to that length. It has the same tokens up to there."""
+        ...
+
+
 class EngineStage(Protocol):
     """A loaded range of layers, with a KV cache for each running session.
 
@@ -210,6 +221,10 @@ class EngineStage(Protocol):
     is_truncatable: bool = True
     """Whether its KV caches can drop any tokens at any time. Recurrent states and sliding windows need a *rollback* instead:
     they can drop only draft tokens of the stage's latest speculative step, before anything else happens to that session."""
+    needs_snapshots: bool = False
+    """Whether some layer of the model, in any stage, has a cache that the prefix cache cannot truncate to every length."""
+    is_rank: bool = False
+    """Whether it is a part of a tensor group."""
     leads: bool = True
     """False on the further ranks of a tensor group, whose results are not needed."""
 
@@ -292,6 +307,14 @@ class EngineStage(Protocol):
     def copy_cache(self, session: int, length: int) -> SequenceCache | None:
         """A detached copy of a session's cache, which has `length` tokens. None if it cannot be copied."""
         ...
+
+    def take_snapshot(self, session: int, length: int) -> Snapshot:
+        """A snapshot of a session that has `length` tokens and is alone in its batch. Required with `needs_snapshots`."""
+        raise NotImplementedError
+
+    def restore_snapshot(self, session: int, snapshot: Any) -> None:
+        """Take a session's cache back to a snapshot. It refuses sessions as `truncate` does."""
+        raise NotImplementedError
 
     def export_cache(self, cache: Any, start: int) -> bytes:
         """The positions of a detached cache from `start` on, in the engine's own format."""

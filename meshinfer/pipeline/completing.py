@@ -3,7 +3,7 @@
 A replaced stage has no caches of earlier conversations, so the next turn of each would wait until that stage has prefilled all
 of it again. Instead, the first stage opens sessions of its own for the latest conversations, one after another: they are
 recalled like any other, their missing parts are computed (`pipeline.resume`), and then they end. As soon as a client
-opens a session, that one goes first.
+opens a session, that one goes first. On the way, the replaced stage takes the snapshots that the others have.
 
 If the first stage itself was replaced, it does not know these conversations, but the last stage does. Therefore it asks.
 The answer also shows that all stages are connected.
@@ -12,9 +12,12 @@ The answer also shows that all stages are connected.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
 
-from meshinfer.pipeline.prefix_cache import HOLD_SECONDS
+from meshinfer.pipeline.prefix_cache import HOLD_SECONDS, SessionTable
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind
+from meshinfer.wire.steps import StepAnswer
 
 MOST_SEQUENCES = 4
 """Conversations that are completed. Raising it keeps laptops busy for longer after each repair, also if no client comes back."""
@@ -29,6 +32,12 @@ def reported(sequences: Sequence[tuple[int, ...]]) -> tuple[tuple[int, ...], ...
         if len(sequence) + sum(len(each) for each in fitting) <= _MOST_REPORTED_TOKENS:
             fitting.append(sequence)
     return tuple(fitting)
+
+
+def answer_with_kept(answer: StepAnswer, sessions: SessionTable[Any]) -> StepAnswer:
+    """Add the last stage's latest conversations to its answer."""
+    sequences = reported(sessions.kept_sequences(MOST_SEQUENCES))
+    return replace(answer, kept_sequences=sequences, kept_snapshots=tuple(map(sessions.snapshot_positions, sequences)))
 
 
 class NoOrigin:
@@ -47,6 +56,8 @@ class CacheBackfill:
         self._sequences: list[tuple[int, ...]] = []
         """The tokens of the conversations that are not complete yet."""
         self._begins_at = 0.0
+        self.snapshots: dict[tuple[int, ...], tuple[int, ...]] = {}
+        """The positions of each sequence's snapshots."""
 
     def plan(self, own: Sequence[tuple[int, ...]], of_last_stage: Sequence[tuple[int, ...]], now: float) -> None:
         """Complete these sequences, beginning when interrupted sessions have been reopened."""

@@ -7,40 +7,40 @@
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
 (a *replay log*), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
-caches are valid up to the first token that differs.
+caches are valid up to the first token that differs. Caches that cannot be truncated are valid up to their latest snapshot
+before that token (`pipeline.snapshots`). Snapshots never change, so sessions and entries share them.
 
 **Memory** stays within what was reserved for the placement. Running sessions go first; those of a micro-batch are padded to
 its longest. The prefix cache and replay logs use the rest. When that is full, these are dropped in this order:
 
-1. Logs of ended sessions, then their caches; the least recently used first. A cache that can be truncated loses only
-   its end.
-2. Logs of other sessions, the longest first. If a neighbour is lost, this stage computes those sessions again.
+1. Logs of ended sessions. For models with snapshots, then the beginnings of other logs, which may be larger than their KV
+   caches, and the minor snapshots of all sessions.
+2. Caches of ended sessions, the least recently used first. A cache loses only its end, if it can be truncated or has a snapshot.
+3. Logs of other sessions, the longest first. If a neighbour is lost, this stage computes those sessions again.
    If caches cannot be truncated, a log keeps its end: later stages need it to catch up with the steps that were in flight.
-3. Caches of interrupted sessions, which their origins are about to reopen: only if running sessions need their slots or
+4. The remaining snapshots, the least valuable first.
+5. Caches of interrupted sessions, which their origins are about to reopen: only if running sessions need their slots or
    their tokens.
 
 A log that was promised to the first stage stays until its session has joined the batch. It fitted when it was promised.
 Meanwhile other logs grow by at most one step per turn, so the limit can be exceeded by that much, and never by more than
-the size of the promised logs. The next step after the session has joined restores the limit.
+the size of the promised logs. The next step after the session has joined restores the limit. Promised snapshots stay likewise.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import SequenceCache
+from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.replay_log import ReplayLog
+from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
 from meshinfer.wire.steps import SessionStart
-
-LEAST_SHARED_TOKENS = 32
-"""Shorter sequences are not kept, and a new session does not ask for fewer shared tokens: asking takes one traversal of
-the pipeline. Chat templates begin with up to this many equal tokens."""
 
 HOLD_SECONDS = 3.0
 """Slots are reserved for interrupted sessions this long after the repair: origins wait up to a second before they retry,
@@ -81,9 +81,21 @@ class Trace:
     """The first stage was told that the log can be replayed, and the session has not joined the batch since."""
     batch: int = 0
     """The number of its cache, in which all sessions are as long as the longest. 0: it has none yet."""
+    wanted_snapshots: Sequence[int] = ()
+    """The positions at which it takes snapshots, the most valuable first."""
+    snapshots: dict[int, Snapshot] = field(default_factory=dict[int, Snapshot])
+    """By position, in the same order."""
+    promises_snapshots: bool = False
+    """The first stage was told that the session can go back to them, and it has not computed since."""
+
+    def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
+        """Add those that it wants."""
+        held = {**snapshots, **self.snapshots}
+        self.snapshots = {position: held[position] for position in self.wanted_snapshots if position in held}
 
     def cut(self, length: int) -> None:
         del self.tokens[length:]
+        self.snapshots = _up_to(self.snapshots, length)
         if self.log is not None:
             self.log.cut(length)
 
@@ -97,19 +109,52 @@ class KeptCaches(Generic[_Cache]):
     log: ReplayLog | None
     is_interrupted: bool = False
     """The session had not ended, and its origin may be about to reopen it."""
+    snapshots: dict[int, Snapshot] = field(default_factory=dict[int, Snapshot])
+    """By position, the most valuable first."""
 
     @property
     def size_bytes(self) -> int:
+        """Without the snapshots, which others may share."""
         return self.caches.size_bytes + (self.log.size_bytes if self.log else 0)
 
     def usable_length(self, tokens: list[int]) -> int:
-        """For how many of these tokens a session can use the caches: 0 if they would have to be cut and cannot be."""
-        shared = shared_length(self.tokens, tokens)
-        return shared if shared == len(self.tokens) or self.caches.lowest <= shared else 0
+        """For how many of these tokens a session can use the caches."""
+        return self.reachable(shared_length(self.tokens, tokens))
+
+    def reachable(self, length: int) -> int:
+        """The most tokens, up to `length`, to which the caches can go back."""
+        if length == len(self.tokens) or self.caches.lowest <= length:
+            return length
+        return max(_up_to(self.snapshots, length), default=0)
+
+    def shorten(self, length: int) -> None:
+        """Go back to a `reachable` length, and free the rest."""
+        if length in self.snapshots:
+            self.snapshots[length].restore(self.caches)
+        self.caches.shorten(length)
+        del self.tokens[length:]
+        self.snapshots = _up_to(self.snapshots, length - 1)  # the caches now have that one's arrays
+        if self.log is not None:
+            self.log.cut(length)
+
+    def absorb(self, other: KeptCaches[_Cache]) -> None:
+        """Take over the snapshots of an entry for a prefix of these tokens, as far as there is room."""
+        for position, snapshot in other.snapshots.items():
+            if len(self.snapshots) < MOST_SNAPSHOTS:
+                self.snapshots.setdefault(position, snapshot)
 
     def copy(self) -> KeptCaches[_Cache]:
         """A copy that can be changed. Both share the arrays until one of them changes."""
-        return KeptCaches(list(self.tokens), self.caches.copy(), self.log.copy() if self.log else None)
+        log = self.log.copy() if self.log else None
+        return KeptCaches(list(self.tokens), self.caches.copy(), log, snapshots=dict(self.snapshots))
+
+
+def _up_to(snapshots: Mapping[int, Snapshot], length: int) -> dict[int, Snapshot]:
+    return {position: snapshot for position, snapshot in snapshots.items() if position <= length}
+
+
+def _snapshot_bytes(owners: Iterable[Trace | KeptCaches[_Cache]]) -> int:
+    return sum({id(each): each.size_bytes for owner in owners for each in owner.snapshots.values()}.values())
 
 
 class SessionTable(Generic[_Cache]):
@@ -127,8 +172,12 @@ class SessionTable(Generic[_Cache]):
         """Size of one token's keys and values in this stage; 0 until a step has run."""
         self.fixed_bytes = 0
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
+        self.snapshot_bytes = 0
+        """Memory that is reserved for snapshots. They also use what the running sessions leave."""
         self.keeps_log_ends = False
         """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
+        self.log_end_tokens = 0
+        """With `keeps_log_ends`: so much of a log is worth more than the caches of ended sessions."""
         self._running: dict[int, Trace] = {}
         """Sessions that a step has started and none has ended, by number."""
         self._kept: list[KeptCaches[_Cache]] = []
@@ -142,9 +191,10 @@ class SessionTable(Generic[_Cache]):
 
     @property
     def size_bytes(self) -> int:
-        """Size of the prefix cache and all replay logs."""
+        """Size of the prefix cache, all snapshots and all replay logs."""
         logs = sum(trace.log.size_bytes for trace in self._running.values() if trace.log)
-        return logs + sum(kept.size_bytes for kept in self._kept)
+        snapshots = _snapshot_bytes([*self._kept, *self._running.values()])
+        return logs + snapshots + sum(kept.size_bytes for kept in self._kept)
 
     def resize(self, max_sessions: int, context_tokens: int) -> None:
         """Take the limits of another epoch."""
@@ -179,7 +229,8 @@ class SessionTable(Generic[_Cache]):
         for start in started:
             if start.number in self._running or len(self._running) >= self.max_sessions:
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
-            self._running[start.number] = Trace(start.session_id, start.resumed and start.emitted > 0)
+            computed_before = start.resumed and start.emitted > 0
+            self._running[start.number] = Trace(start.session_id, computed_before, wanted_snapshots=start.snapshots)
 
     def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
         """End sessions. Returns those that were running."""
@@ -189,18 +240,17 @@ class SessionTable(Generic[_Cache]):
 
     def keep_one(self, trace: Trace, caches: _Cache, *, is_interrupted: bool = False) -> None:
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
-        kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted)
+        kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted, trace.snapshots)
         for other in () if is_interrupted else self._kept:
             if other.usable_length(kept.tokens) == len(kept.tokens):  # the new ones would add nothing
+                other.absorb(kept)
                 self._kept.remove(other)
                 self._kept.append(other)
                 return
-        if caches.lowest == 0:  # they can be cut to any length, so entries for their prefixes add nothing
-            self._kept = [
-                one
-                for one in self._kept
-                if one.is_interrupted or shared_length(one.tokens, kept.tokens) < len(one.tokens)
-            ]
+        for other in list(self._kept):
+            if not other.is_interrupted and kept.usable_length(other.tokens) == len(other.tokens):
+                kept.absorb(other)
+                self._kept.remove(other)
         self._kept.append(kept)
 
     def keep(self, caches: Mapping[int, _Cache]) -> None:
@@ -233,6 +283,17 @@ class SessionTable(Generic[_Cache]):
         """For how many of `tokens` a session would get a cache hit."""
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self._kept), default=0)
+
+    def shared_length(self, tokens: Sequence[int]) -> int:
+        """The longest prefix of `tokens` in any entry, even if its caches cannot go back there."""
+        ids = list(tokens)
+        return max((shared_length(kept.tokens, ids) for kept in self._kept), default=0)
+
+    def snapshot_positions(self, tokens: Sequence[int]) -> tuple[int, ...]:
+        """The snapshots that a session with these tokens could inherit, the most valuable first."""
+        ids = list(tokens)
+        kept = self.find(ids)
+        return tuple(_up_to(kept.snapshots, kept.usable_length(ids))) if kept else ()
 
     def find(self, tokens: list[int]) -> KeptCaches[_Cache] | None:
         """The entry that is usable for most of `tokens`, which it may exceed; None on a cache miss."""
@@ -280,8 +341,8 @@ class SessionTable(Generic[_Cache]):
         running = self._running.values()
         free_slots, free_tokens = self._free(growing, step_tokens)
         self._evict_interrupted(free_slots, free_tokens)
-        excess = self.size_bytes + further_bytes - free_tokens * self.token_bytes - free_slots * self.fixed_bytes
-        if excess <= 0:
+        limit = free_tokens * self.token_bytes + free_slots * self.fixed_bytes + self.snapshot_bytes - further_bytes
+        if (excess := self.size_bytes - limit) <= 0:
             return
         ended = [kept for kept in self._kept if not kept.is_interrupted]
         others = [*(kept for kept in self._kept if kept.is_interrupted), *(one for one in running if not one.promised)]
@@ -290,17 +351,29 @@ class SessionTable(Generic[_Cache]):
             if excess > 0 and kept.log:
                 excess -= kept.log.size_bytes
                 kept.log = None
+        if self.keeps_log_ends:
+            excess -= self._evict_logs(others, excess, self.log_end_tokens)
+        excess -= self._evict_snapshots(excess, MAIN_SNAPSHOTS)
         for kept in ended:
-            if excess > 0:
-                excess -= self._evict(kept, -(-excess // max(1, self.token_bytes)))
-        for one in others:
-            if excess > 0 and one.log:
-                size_bytes = one.log.size_bytes
+            while excess > 0 and kept in self._kept:
+                self._evict(kept, self._tokens_to_free(kept, excess))
+                excess = self.size_bytes - limit
+        excess -= self._evict_logs(others, excess)
+        self._evict_snapshots(excess)
+
+    def _evict_logs(self, owners: Sequence[Trace | KeptCaches[_Cache]], size_bytes: int, spared_tokens: int = 0) -> int:
+        """Drop logs, or their beginnings, to free `size_bytes`. Returns the freed bytes."""
+        freed = 0
+        for one in owners:
+            if freed < size_bytes and one.log:
+                before = one.log.size_bytes
                 if self.keeps_log_ends:  # at least a part, because the rest is copied
-                    one.log.keep_end(size_bytes - max(excess, size_bytes // _LEAST_EVICTED_PART))
+                    left = before - max(size_bytes - freed, before // _LEAST_EVICTED_PART)
+                    one.log.keep_end(left, spared_tokens)
                 else:
                     one.log = None
-                excess -= size_bytes - (one.log.size_bytes if one.log else 0)
+                freed += before - (one.log.size_bytes if one.log else 0)
+        return freed
 
     def _evict_interrupted(self, free_slots: int, free_tokens: int) -> None:
         interrupted = [kept for kept in self._kept if kept.is_interrupted]
@@ -313,15 +386,35 @@ class SessionTable(Generic[_Cache]):
                 self._evict(kept, excess)
                 excess -= length
 
-    def _evict(self, kept: KeptCaches[_Cache], tokens: int) -> int:
-        """Drop at least the last `tokens` tokens of an entry; all if it cannot be truncated. Returns the freed bytes."""
-        size_bytes = kept.size_bytes
-        length = len(kept.tokens) - max(tokens, len(kept.tokens) // _LEAST_EVICTED_PART)
-        if length < LEAST_SHARED_TOKENS or kept.caches.lowest > length:
+    def _evict_snapshots(self, size_bytes: int, spared: int = 0) -> int:
+        """Drop snapshots to free `size_bytes`, but not the first `spared` of each session. Returns the freed bytes."""
+        if size_bytes <= 0:
+            return 0
+        owners = [*self._kept, *self._running.values()]
+        before, freed = _snapshot_bytes(owners), 0
+        for most in reversed(range(spared, max((len(owner.snapshots) for owner in owners), default=0))):
+            for owner in owners:
+                is_promised = isinstance(owner, Trace) and owner.promises_snapshots
+                if freed < size_bytes and len(owner.snapshots) > most and not is_promised:
+                    owner.snapshots.popitem()
+                    freed = before - _snapshot_bytes(owners)
+        return freed
+
+    def _tokens_to_free(self, kept: KeptCaches[_Cache], size_bytes: int) -> int:
+        """How many of an entry's last tokens take `size_bytes`. Going back to a snapshot also frees the later states."""
+        length, held_bytes = len(kept.tokens), kept.caches.size_bytes
+        for position in sorted(_up_to(kept.snapshots, length - 1), reverse=True) if kept.caches.lowest else ():
+            if held_bytes - position * self.token_bytes >= size_bytes:
+                return length - position
+            held_bytes += kept.snapshots[position].size_bytes
+        return -(-size_bytes // max(1, self.token_bytes))
+
+    def _evict(self, kept: KeptCaches[_Cache], tokens: int) -> None:
+        """Drop at least the last `tokens` tokens of an entry; all if it cannot go back that far."""
+        length = len(kept.tokens)
+        least = 0 if kept.caches.lowest else length // _LEAST_EVICTED_PART
+        length = kept.reachable(length - max(tokens, least))
+        if length < LEAST_SHARED_TOKENS:
             self._kept.remove(kept)
-            return size_bytes
-        kept.caches.shorten(length)
-        del kept.tokens[length:]
-        if kept.log is not None:
-            kept.log.cut(length)
-        return size_bytes - kept.size_bytes
+        else:
+            kept.shorten(length)

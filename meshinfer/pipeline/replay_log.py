@@ -40,10 +40,12 @@ class ReplayLog:
         for data, spec in zip(self._data, self._specs, strict=False):
             del data[(self.length - self.start) * spec.size_bytes :]
 
-    def keep_end(self, most_bytes: int) -> None:
-        """Drop the first outputs, so that at most `most_bytes` are left."""
+    def keep_end(self, most_bytes: int, least_tokens: int = 0) -> None:
+        """Drop the first outputs, so that at most `most_bytes` are left, or `least_tokens` if that is more."""
         token_bytes = sum(spec.size_bytes for spec in self._specs)
-        dropped = max(0, self.length - self.start - max(0, most_bytes) // max(1, token_bytes))
+        dropped = self.length - self.start - max(least_tokens, most_bytes // max(1, token_bytes))
+        if dropped <= 0:
+            return
         for index, spec in enumerate(self._specs):
             self._data[index] = self._data[index][dropped * spec.size_bytes :]
         self.start += dropped

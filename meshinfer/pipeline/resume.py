@@ -3,7 +3,8 @@
 
 Each stage reports up to which position its caches are valid and whether it can replay the outputs that it sent to the
 next stage. A stage that misses positions needs the outputs of the stage before it. That stage replays them; if it did
-not keep them, it cuts its caches back and computes them again, and so on up to the first stage, which needs token ids.
+not keep them, it cuts its caches back, or restores a snapshot, and computes them again. This continues up to the first stage,
+which needs token ids.
 
 Example: the second of three stages was lost after 900 tokens, in the middle of a step.
 
@@ -61,10 +62,12 @@ def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: 
     Raises:
         ProtocolError: the reports contradict the session or the number of stages.
     """
-    if len(kept) != stages or any(not stage.lowest <= stage.position <= tokens for stage in kept):
+    if len(kept) != stages or any(not max((each.lowest, *each.snapshots)) <= each.position <= tokens for each in kept):
         raise ProtocolError(f"{kept} of a session", expected=f"{stages} stages with positions up to {tokens}")
     starts = _starts([_without_last(stage, tokens) for stage in kept[:-1]], _for_logits(kept[-1], tokens))
-    position = max(*starts, least)
+    # A stage restores a snapshot only with a step that it computes.
+    restored = (start + 1 for start, stage in zip(starts, kept, strict=True) if 0 < start < stage.lowest)
+    position = max(*starts, *restored, least)
     edges = {*starts, position, *range(min(starts), position, chunk_tokens)}
     if position == tokens:
         edges.add(tokens - 1)
@@ -79,9 +82,14 @@ def _without_last(stage: Kept, tokens: int) -> Kept:
 
 def _for_logits(last: Kept, tokens: int) -> int:
     """First position that the last stage computes, so that it gives the logits of the last token."""
-    if last.position < tokens:
-        return last.position
-    return tokens - 1 if last.lowest < tokens else 0
+    return last.position if last.position < tokens else _back_to(last, tokens - 1)
+
+
+def _back_to(stage: Kept, wanted: int) -> int:
+    """The latest position, up to `wanted`, to which a stage can go back."""
+    if wanted >= stage.lowest:
+        return wanted
+    return max((position for position in stage.snapshots if position <= wanted), default=0)
 
 
 def _starts(before: Sequence[Kept], last: int) -> list[int]:
@@ -92,7 +100,7 @@ def _starts(before: Sequence[Kept], last: int) -> list[int]:
         if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
             starts.insert(0, stage.position)
         else:
-            starts.insert(0, wanted if wanted >= stage.lowest else 0)
+            starts.insert(0, _back_to(stage, wanted))
     return starts
 
 

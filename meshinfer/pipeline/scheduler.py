@@ -22,7 +22,7 @@ flight: one decode step of each micro-batch, and as many prefill steps as keep a
 **Prefix cache.** If this stage has a cache hit for a session, or its origin had it open before, every stage first
 reports what it has (a cache lookup, or *recall*). Missing parts are computed (`pipeline.resume`), one chunk per turn
 while the others run on; then the session joins a micro-batch. After a repair, this stage also completes the entries
-that no client has asked for yet (`pipeline.completing`).
+that no client has asked for yet (`pipeline.completing`). Chunks end where the stages take snapshots (`pipeline.snapshots`).
 
 **Errors.** A session that fails ends alone. A lost neighbour ends every session: `PipelineBroken`.
 """
@@ -45,8 +45,8 @@ from meshinfer.pipeline.completing import MOST_SEQUENCES, CacheBackfill, NoOrigi
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
-from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS
 from meshinfer.pipeline.resume import ResumedSession, plan_resuming
+from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots, tokens_to_snapshot
 from meshinfer.pipeline.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
@@ -250,7 +250,7 @@ class FirstStage:
         if number in self._resuming:
             self._send_resume_step(number)
         elif number in prompts:
-            self._send(self._batches.prefill(number, min(free, self._chunk_tokens(prompts[number]))))
+            self._send(self._batches.prefill(number, min(free, self._chunk_tokens(number, prompts[number]))))
         else:
             self._send(self._batches.decode(turn, min(free, max_step_tokens(self._load))))
         return True
@@ -266,8 +266,9 @@ class FirstStage:
         )
         return next(iter(batches.ready(waited_for_prompt=True)), turn)
 
-    def _chunk_tokens(self, positions: range) -> int:
-        return self._chunks.tokens(positions.start, len(positions), is_shared=self._batches.decoding > 0)
+    def _chunk_tokens(self, number: int, positions: range) -> int:
+        left = tokens_to_snapshot(self._running[number].snapshots, positions.start, len(positions))
+        return self._chunks.tokens(positions.start, left, is_shared=self._batches.decoding > 0)
 
     def _send(self, forward: Forward) -> None:
         self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
@@ -399,6 +400,8 @@ class FirstStage:
             own = self._stepper.sessions.kept_sequences(MOST_SEQUENCES)
             fitting = [tokens for tokens in answer.kept_sequences if len(tokens) <= self._pool.tokens]
             self._backfill.plan(own, fitting, now)
+            self._backfill.snapshots = dict(zip(answer.kept_sequences, answer.kept_snapshots, strict=False))
+            self._backfill.snapshots |= {tokens: self._stepper.sessions.snapshot_positions(tokens) for tokens in own}
         elif control.recalls:
             self._recalled(control.rows[0], answer.kept)
         elif control.samples:
@@ -454,6 +457,7 @@ class FirstStage:
         record = session.record
         self._running[session.number] = session
         self._shares.add(session.number)
+        session.snapshots = self._snapshots_for(session)
         self._unsent_starts.append(
             SessionStart(
                 number=session.number,
@@ -466,12 +470,23 @@ class FirstStage:
                 sampling=record.sampling,
                 resumed=record.resumed,
                 has_grammar=record.has_grammar,
+                snapshots=session.snapshots,
             )
         )
         if record.resumed or (record.shares_caches and self._is_kept(record)):
             self._resuming[session.number] = ResumedSession(self._batches.set_aside())
         else:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
+
+    def _snapshots_for(self, session: ScheduledSession) -> tuple[int, ...]:
+        record, kept = session.record, self._stepper.sessions
+        if not (self._stepper.needs_snapshots and record.shares_caches):
+            return ()
+        tokens = record.token_ids
+        if session.only_completes:
+            return self._backfill.snapshots.get(tokens, ())
+        held, cached, shared = kept.snapshot_positions(tokens), kept.usable_length(tokens), kept.shared_length(tokens)
+        return choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
         """Whether this stage has a cache hit that saves a session at `position` more time than a cache lookup takes."""
@@ -514,7 +529,7 @@ class FirstStage:
             row = (number, 0, len(token_ids))
             self._issue(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), [token_ids])
             return
-        step = resuming.take_step(self._chunk_tokens(range(step.start, step.end)))
+        step = resuming.take_step(self._chunk_tokens(number, range(step.start, step.end)))
         row = (number, step.start, step.end - step.start)
         control = StepControl(cache=resuming.cache.number, rows=(row,), samples=step.samples, parts=step.parts)
         self._batches.reads_prompt()

@@ -24,7 +24,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -33,7 +32,7 @@ from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array, EngineChannel, EngineHop
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import MOST_SEQUENCES, reported
+from meshinfer.pipeline.completing import answer_with_kept
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
@@ -129,7 +128,7 @@ class SeatLoop:
         """The seats of the next stage."""
         stepper.set_stage(index, last + 1)
         concurrency, context_tokens = load.placement.concurrency, load.placement.context_tokens
-        stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
+        stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens, snapshots=load.placement.snapshots)
         self._first_stage = FirstStage(load, stepper, self._run_step, self._wait, self._now) if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
@@ -451,7 +450,7 @@ class SeatLoop:
         answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
         self._progress.tokens = last_stage.tokens
         if control.asks_for_kept:
-            answer = replace(answer, kept_sequences=reported(self._stepper.sessions.kept_sequences(MOST_SEQUENCES)))
+            answer = answer_with_kept(answer, self._stepper.sessions)
         return answer
 
     def _send_record(self, origin: str, record: RunnerRecord) -> bool:

@@ -22,8 +22,9 @@ from typing import Any
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array, EngineStage, SequenceCache
-from meshinfer.pipeline.prefix_cache import LEAST_SHARED_TOKENS, SessionTable, Trace
+from meshinfer.pipeline.prefix_cache import KeptCaches, SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
+from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.steps import Kept, Part, StepControl
@@ -44,7 +45,8 @@ class PipelineStage(EngineStage):
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
-        self._sessions.keeps_log_ends = not self.is_truncatable
+        self._sessions.keeps_log_ends = self.needs_snapshots
+        self._reserved_snapshots = 0
         self._can_log = self.leads and ReplayLog.can_log(self.outputs)
         self._knows_cache_sizes = False
         self._unrecorded: tuple[StepControl, Array, Any] | None = None
@@ -71,8 +73,9 @@ class PipelineStage(EngineStage):
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""
         self._stage_index, self._stage_count = index, count
 
-    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
+    def set_limits(self, *, max_rows: int, max_tokens: int, context_tokens: int, snapshots: int = 0) -> None:
         """Take the limits of an epoch, while no session runs. The prefix cache stays as far as it fits."""
+        self._reserved_snapshots = snapshots
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self.sessions.resize(max_rows, context_tokens)
         self.resize(max_rows, context_tokens)
@@ -143,18 +146,26 @@ class PipelineStage(EngineStage):
         """
         self._apply(control)
         number, trace = self._one_session(control)
-        ids, cache = tokens.tolist()[0], None
-        if kept := self.sessions.recall(ids):
-            cache, trace.tokens, trace.log = kept.caches, kept.tokens, kept.log
-        length = self._usable_length(cache, kept.usable_length(ids) if kept else 0)
-        if cache is None or length == 0:
-            cache = self.new_cache()
+        ids = tokens.tolist()[0]
+        kept = self.sessions.recall(ids)
+        length = self._usable_length(kept, ids)
+        cache = kept.caches if kept and length else self.new_cache()
+        if kept and length:
+            trace.tokens, trace.log = kept.tokens, kept.log
+            trace.add_snapshots(kept.snapshots)
+            if length in kept.snapshots:
+                kept.snapshots[length].restore(cache)
+        del kept  # evictions must free its other snapshots
         self.attach(number, cache, length, control.cache)
         trace.cut(length)
+        self._take_snapshot(number, trace)
         self.sessions.evict_to_fit()  # before `promised` is set: a log that is promised must fit
         trace.promised = bool(trace.tokens) and trace.log is not None
         start = trace.log.start if trace.log else 0
-        return Kept(len(trace.tokens), cache.lowest, replays=trace.promised and not start, replays_from=start)
+        # Each rank evicts by itself, so the others may lack this one's snapshots.
+        earlier = () if self.is_rank else tuple(position for position in trace.snapshots if position < cache.lowest)
+        trace.promises_snapshots = bool(earlier)
+        return Kept(len(trace.tokens), cache.lowest, trace.promised and not start, start, earlier)
 
     def restore(self, control: StepControl, part: Part, tokens: Array, carried: Sequence[Array] = ()) -> Any:
         """Run this stage's part of a step that resumes a session.
@@ -200,20 +211,26 @@ class PipelineStage(EngineStage):
                 continue
             if position > len(trace.tokens):
                 raise ProtocolError(f"session {number} at {position} tokens", expected=f"at most {len(trace.tokens)}")
-            self.truncate(number, position)
+            if position in trace.snapshots:
+                self.restore_snapshot(number, trace.snapshots[position])
+            else:
+                self.truncate(number, position)
             trace.cut(position)
         outputs = self.forward(control, tokens, carried)
         self._unrecorded = control, tokens, outputs
         return outputs
 
-    def _usable_length(self, cache: SequenceCache | None, shared: int) -> int:
-        """How many of the first `shared` tokens the prefix cache can provide: the same on all tensor ranks."""
+    def _usable_length(self, kept: KeptCaches[Any] | None, tokens: list[int]) -> int:
+        """How many of `tokens` the prefix cache can provide: the same on all tensor ranks."""
+        common = self.least_of_ranks(kept.usable_length(tokens) if kept else 0)
+        # A rank that has more may be unable to go back.
+        return self.least_of_ranks(common if kept and kept.reachable(common) == common else 0)
 
-        def usable(length: int) -> int:
-            return length if cache and (length == cache.length or cache.lowest <= length) else 0
-
-        common = self.least_of_ranks(usable(shared))
-        return self.least_of_ranks(usable(common))  # a rank that has more may be unable to go back
+    def _take_snapshot(self, number: int, trace: Trace) -> None:
+        """Take a snapshot of a session that is alone in its batch, if it wants one at its position."""
+        length = len(trace.tokens)
+        if self.needs_snapshots and length and length in trace.wanted_snapshots and length not in trace.snapshots:
+            trace.add_snapshots({length: self.take_snapshot(number, length)})
 
     def _one_session(self, control: StepControl) -> tuple[int, Trace]:
         numbers = [number for number, _, _ in control.rows]
@@ -265,6 +282,9 @@ class PipelineStage(EngineStage):
             if self._can_log and (position == 0 or (trace.log is None and self._sessions.keeps_log_ends)):
                 trace.log = ReplayLog(self.outputs, position)
             trace.tokens += ids[row][:count]
+            trace.promises_snapshots = False
+            if not control.samples and len(control.rows) == 1:
+                self._take_snapshot(number, trace)
             if trace.log is not None:
                 taken = taken or StepTensors(self.outputs, self.to_tensors(outputs), tokens.shape[1])
                 trace.log.append(taken, row, count)
@@ -276,10 +296,13 @@ class PipelineStage(EngineStage):
         """Set the bytes per token and per session in the session table."""
         sessions = self._sessions
         chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, sessions.max_sessions)
-        sessions.token_bytes = sessions.fixed_bytes = 0
+        sessions.token_bytes = sessions.fixed_bytes = sessions.snapshot_bytes = 0
+        sessions.log_end_tokens = self._max_tokens  # about the chunks that are in flight
         self._knows_cache_sizes = bool(self.cache_sizes)
         for size in self.cache_sizes:
             sessions.fixed_bytes += size.state_bytes
+            window_bytes = size.token_bytes * min(size.window_tokens, self._context_tokens)
+            sessions.snapshot_bytes += self._reserved_snapshots * (size.state_bytes + window_bytes)
             # A sliding window also holds the latest chunk. One that exceeds a session's share of the pool counts per token.
             if size.window_tokens and size.window_tokens + chunk_tokens <= self._context_tokens:
                 sessions.fixed_bytes += size.token_bytes * (size.window_tokens + chunk_tokens)
@@ -324,7 +347,10 @@ class PipelineStage(EngineStage):
 
     def _caches_beginning_with(self, tokens: list[int]) -> Iterator[SequenceCache | None]:
         if (kept := self.sessions.find(tokens)) and kept.usable_length(tokens) == len(tokens):
-            yield kept.caches.copy()
+            cache = kept.caches.copy()
+            if len(tokens) in kept.snapshots:
+                kept.snapshots[len(tokens)].restore(cache)
+            yield cache
         for number, length in self.sessions.positions().items():
             if (trace := self.sessions.running(number)) and trace.tokens[: len(tokens)] == tokens:
                 yield self.copy_cache(number, length)

@@ -42,6 +42,8 @@ class ScheduledSession:
     """The tokens that followed those of `record`."""
     prefilled_tokens: int = 0
     """The progress that its origin was told last."""
+    snapshots: tuple[int, ...] = ()
+    """The positions at which the stages take snapshots of it. Set when it is admitted."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """What it needs of the KV pool, with `held_tokens` in its cache."""

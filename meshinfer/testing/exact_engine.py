@@ -3,6 +3,8 @@
 A stage's activation for a token is a digest of all tokens in its KV cache up to that one, plus the number of its next layer.
 Each stage asserts that it receives what its own cache implies. So a wrong entry in any cache or replay log is found at once.
 
+With `is_recurrent`, caches refuse to be truncated, as recurrent states do. They go back only to a snapshot.
+
 Each session has a cache of its own, so the scheduler's layout of batches (`StepControl.operations`) is ignored.
 """
 
@@ -30,6 +32,8 @@ from meshinfer.wire.steps import StepControl
 _PRIME = 2**31 - 1
 _LAYER_BYTES = 4
 """KV cache of one token in one layer."""
+_STATE_BYTES = 64
+"""Recurrent state of one layer."""
 _DIGESTS = (Activations(("batch", "length")),)
 
 
@@ -38,7 +42,11 @@ class _Cache:
     layers: range
     tokens: list[int] = field(default_factory=list[int])
     digests: list[int] = field(default_factory=list[int])
-    lowest: int = 0
+    is_recurrent: bool = False
+
+    @property
+    def lowest(self) -> int:
+        return self.length if self.is_recurrent else 0
 
     @property
     def length(self) -> int:
@@ -46,12 +54,13 @@ class _Cache:
 
     @property
     def size_bytes(self) -> int:
-        return _LAYER_BYTES * len(self.layers) * len(self.tokens)
+        return len(self.layers) * (_LAYER_BYTES * len(self.tokens) + _STATE_BYTES * self.is_recurrent)
 
     def copy(self) -> _Cache:
-        return _Cache(self.layers, list(self.tokens), list(self.digests))
+        return _Cache(self.layers, list(self.tokens), list(self.digests), self.is_recurrent)
 
     def shorten(self, length: int) -> None:
+        assert length == 0 or length >= self.lowest, "a recurrent state is truncated"
         del self.tokens[length:], self.digests[length:]
 
     def append(self, tokens: Sequence[int]) -> None:
@@ -62,6 +71,17 @@ class _Cache:
     def activations(self, layer: int, count: int) -> list[int]:
         """The inputs of `layer` for the last `count` tokens."""
         return [(digest + layer) % _PRIME for digest in self.digests[-count:]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    length: int
+    digest: int
+    size_bytes: int
+
+    def restore(self, cache: _Cache) -> None:
+        assert cache.digests[self.length - 1] == self.digest, "the snapshot belongs to other tokens"
+        del cache.tokens[self.length :], cache.digests[self.length :]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +145,7 @@ class _Drafter:
 class ExactStage(PipelineStage):
     """The layers of one seat. Its arrays are NumPy's, of int32."""
 
-    def __init__(self, load: LoadSeat, vocab_size: int = _PRIME) -> None:
+    def __init__(self, load: LoadSeat, vocab_size: int = _PRIME, *, is_recurrent: bool = False) -> None:
         placement = load.placement
         seat = placement.seats[load.seat_index]
         self._layers, self._ranks = range(seat.start, seat.end), seat.ranks
@@ -135,8 +155,9 @@ class ExactStage(PipelineStage):
         self.draft = _Drafter(vocab_size) if load.draft_path else None
         self.inputs = _DIGESTS if seat.start else ()
         self.outputs = _DIGESTS if seat.end < placement.layer_count else ()
-        self.cache_sizes = [CacheSize(_LAYER_BYTES) for _ in self._layers]
-        self.can_speculate, self.leads = True, seat.rank == 0
+        self.cache_sizes = [CacheSize(_LAYER_BYTES, state_bytes=_STATE_BYTES * is_recurrent) for _ in self._layers]
+        self.needs_snapshots, self.is_rank = is_recurrent, seat.ranks > 1
+        self.can_speculate, self.leads = not is_recurrent, seat.rank == 0
         super().__init__(
             max_rows=placement.concurrency, max_tokens=max_step_tokens(load), context_tokens=placement.context_tokens
         )
@@ -182,7 +203,7 @@ class ExactStage(PipelineStage):
         return [np.ndarray(tensor.spec.shape, np.int32, tensor.data) for tensor in tensors]
 
     def new_cache(self) -> _Cache:
-        return _Cache(self._layers)
+        return _Cache(self._layers, is_recurrent=self.needs_snapshots)
 
     def attach(self, session: int, cache: _Cache, length: int, batch: int) -> None:
         del batch
@@ -204,6 +225,14 @@ class ExactStage(PipelineStage):
     def copy_cache(self, session: int, length: int) -> _Cache | None:
         cache = self._caches.get(session)
         return cache.copy() if cache and cache.length == length else None
+
+    def take_snapshot(self, session: int, length: int) -> _Snapshot:
+        cache = self._caches[session]
+        assert cache.length == length
+        return _Snapshot(length, cache.digests[-1], _STATE_BYTES * len(self._layers))
+
+    def restore_snapshot(self, session: int, snapshot: _Snapshot) -> None:
+        snapshot.restore(self._caches[session])
 
     def export_cache(self, cache: _Cache, start: int) -> bytes:
         return encode(_ExportedTokens(list(self._layers), start, cache.tokens[start:]))
@@ -232,10 +261,11 @@ class ExactEngine:
     """Only what a seat needs of an engine: it neither describes models nor measures speeds."""
 
     vocab_size: int = _PRIME
+    is_recurrent: bool = False
     reporting_out_of_memory = nullcontext
 
     def load(self, load: LoadSeat, progress: Callable[[int, int, int], None], _files_pending: Any) -> ExactStage:
         progress(0, 0, 0)
-        return ExactStage(load, self.vocab_size)
+        return ExactStage(load, self.vocab_size, is_recurrent=self.is_recurrent)
 
     def rebind(self, _load: LoadSeat) -> None: ...

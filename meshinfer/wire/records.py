@@ -75,6 +75,21 @@ class Sampling:
     """No stop token is sampled before this index."""
 
 
+MAX_OUTLINE_TURNS = 256
+
+
+@dataclass(frozen=True, slots=True)
+class PromptOutline:
+    """Where the messages of a prompt begin, in tokens. Later prompts branch there (`pipeline.snapshots`). 0: unknown."""
+
+    system_end: Position = 0
+    """The first user message begins."""
+    question_end: Position = 0
+    """The first assistant turn after the last user message begins. Tool results are no user messages."""
+    turns: Annotated[tuple[Position, ...], sized(0, MAX_OUTLINE_TURNS)] = ()
+    """The latest assistant turns begin, including the one that is to be generated."""
+
+
 @dataclass(frozen=True, slots=True)
 class OpenSession:
     """Origin → first stage: run this session. The first stage forwards to the last stage what it needs."""
@@ -100,6 +115,7 @@ class OpenSession:
     """Names the program that asks, among those of this origin."""
     guesses: bool = True
     """Whether it may use speculative decoding. Not for measurements, whose text often repeats itself."""
+    outline: PromptOutline = PromptOutline()
 
 
 @dataclass(frozen=True, slots=True)

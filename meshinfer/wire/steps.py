@@ -36,6 +36,7 @@ MAX_STAGES = 256
 MAX_STARTED = 256
 """Sessions that one step may start; the first stage starts further ones with the next steps."""
 Rows = Annotated[tuple[Annotated[int, between(0, 2**31 - 1)], ...], sized(0, MAX_ROWS)]
+SnapshotPositions = Annotated[tuple[Position, ...], sized(0, 64)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,8 @@ class SessionStart:
     """The session is reopened."""
     has_grammar: bool = False
     """The last stage has a grammar for this session."""
+    snapshots: SnapshotPositions = ()
+    """A stage takes a snapshot when a step ends at one of these positions (`pipeline.snapshots`). The most valuable first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +100,8 @@ class Kept:
     """Whether the stage still has its outputs for all these tokens and can send them again."""
     replays_from: Position = 0
     """If not 0, it has only its outputs from this position on."""
+    snapshots: SnapshotPositions = ()
+    """Positions below `lowest` from which it can also compute."""
 
 
 Part = Literal["compute", "replay", "skip"]
@@ -168,3 +173,5 @@ class StepAnswer:
     """After a recall step: what each stage has kept."""
     kept_sequences: Annotated[tuple[Annotated[tuple[TokenId, ...], sized(0, 2**22)], ...], sized(0, MAX_ROWS)] = ()
     """If the step asked for them: the sequences in the last stage's prefix cache, the latest first."""
+    kept_snapshots: Annotated[tuple[SnapshotPositions, ...], sized(0, MAX_ROWS)] = ()
+    """The snapshots of each of them."""

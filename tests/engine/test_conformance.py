@@ -1,6 +1,6 @@
 """What every engine must do. These tests use only `engine.interface`, under the real scheduler and last stage.
 
-A new engine needs an entry in `SUBJECTS`: a tiny model in its format, and that model's tokens from an independent source.
+A new engine needs an entry in `SUBJECTS` and `WITH_STATE`: a tiny model in its format, and that model's tokens from an independent source.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
+import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
@@ -25,10 +26,11 @@ from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_engine import ExactEngine
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
-from meshinfer.wire.records import OpenSession, Sampling
+from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
+from tests.engine.mlx.tiny_models import write_model
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -58,6 +60,18 @@ SUBJECTS = {
     "mlx": Subject(partial(find_engine, "mlx"), write_tiny_llama, plain_greedy),
     "exact": Subject(partial(ExactEngine, VOCABULARY), lambda directory: directory, exact_greedy),
 }
+
+
+def write_hybrid(directory: Path) -> Path:
+    write_model(directory, "nemotron_h", mx.float32)
+    return directory
+
+
+WITH_STATE = {
+    "mlx": Subject(partial(find_engine, "mlx"), write_hybrid, plain_greedy),
+    "exact": Subject(partial(ExactEngine, VOCABULARY, is_recurrent=True), lambda directory: directory, exact_greedy),
+}
+"""The same engines with a model that has recurrent states."""
 
 
 @dataclass(frozen=True)
@@ -120,7 +134,7 @@ class Pipeline:
         context = self._load.placement.context_tokens
         for index, stage in enumerate(self.stages):
             stage.set_stage(index, len(self.stages))
-            stage.set_limits(max_rows=4, max_tokens=max_step_tokens(self._load), context_tokens=context)
+            stage.set_limits(max_rows=4, max_tokens=max_step_tokens(self._load), context_tokens=context, snapshots=4)
             stage.sessions.count_down(0.0)
         last = self.stages[-1]
         self._last = LastStage(lambda *sent: self.origin.hear(*sent), last.vocab_size, 4, sampler=last.sampler)  # noqa: PLW0108 - the origin changes
@@ -196,6 +210,17 @@ def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Mod
     pipeline.run(wanted(1, PROMPT, 5, GREEDY))
     assert pipeline.run(wanted(2, other, 5, GREEDY)) == [model.greedy(other, 5)]
     assert list(pipeline.origin.cached.values()) == [36]
+
+
+@pytest.mark.parametrize("name", SUBJECTS)
+def test_a_recurrent_state_is_restored_from_a_snapshot(name: str, tmp_path: Path):
+    subject = WITH_STATE[name]
+    model = Model(subject, subject.write_model(tmp_path / "model"))
+    pipeline, other = Pipeline(model), [*PROMPT[:36], 1, 2, 3]
+    pipeline.run(replace(wanted(1, PROMPT, 5, GREEDY), outline=PromptOutline(system_end=34)))
+    for number, (prompt, cached) in enumerate([(other, 34), (PROMPT, 39), (PROMPT, 39)], 2):
+        assert pipeline.run(wanted(number, prompt, 5, GREEDY)) == [model.greedy(prompt, 5)]
+        assert list(pipeline.origin.cached.values()) == [cached]
 
 
 @pytest.mark.parametrize("lost", range(3))

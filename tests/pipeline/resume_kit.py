@@ -17,7 +17,7 @@ from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import MOST_SEQUENCES
+from meshinfer.pipeline.completing import answer_with_kept
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
@@ -27,15 +27,16 @@ from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import OpenSession, RunnerRecord, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepAnswer, StepControl
-from tests.engine.mlx.tiny_models import VOCABULARY, make_model
+from tests.engine.mlx.every_model import tiny_config
+from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model, model_of
 
 INSTANCE = InstanceId("0123456789abcdef")
-CHUNK, CONCURRENCY, CONTEXT = 8, 4, 256
+CHUNK, CONCURRENCY, CONTEXT, SNAPSHOTS = 8, 4, 256, 10
 
 
 def sharp_model(name: str) -> nn.Module:
     """`make_model` with larger matrices, so that a single wrong key changes tokens. There is a test for this."""
-    model = make_model(name)
+    model = make_model(name) if name in CONFIGS else model_of(tiny_config(name))
     larger: Any = tree_map(lambda w: 3 * w if w.ndim > 1 else w, model.parameters())
     model.update(larger)
     mx.eval(model.parameters())
@@ -100,12 +101,13 @@ class Origin:
 
 
 class FragilePipeline:
-    """A tiny model on three seats, in one process."""
+    """A tiny model on three seats, or whole, in one process."""
 
-    def __init__(self, name: str, losses: Sequence[Loss] = ()) -> None:
+    def __init__(self, name: str, losses: Sequence[Loss] = (), *, is_whole: bool = False) -> None:
         self.name = name
         self.structure = structure = Structure.probe(sharp_model(name))
-        self.edges = [0, structure.cut_points[0], structure.cut_points[-1], structure.layer_count]
+        cuts = () if is_whole else (structure.cut_points[0], structure.cut_points[-1])
+        self.edges = [0, *cuts, structure.layer_count]
         self.losses = {loss.step: loss for loss in losses}
         seats = tuple(Seat(NodeId(f"node{i}"), a, b) for i, (a, b) in enumerate(itertools.pairwise(self.edges)))
         placement = Placement(
@@ -118,7 +120,7 @@ class FragilePipeline:
         """False: stages forget everything when the pipeline breaks."""
         self.meddle: Callable[[StepControl], StepControl] = lambda control: control
         """Changes the control part of a step on its way to the next stage."""
-        self.stages = [self.new_stage(seat) for seat in range(3)]
+        self.stages = [self.new_stage(seat) for seat in range(len(seats))]
 
     def new_stage(self, seat: int) -> Stepper:
         start, end = self.edges[seat : seat + 2]
@@ -128,7 +130,10 @@ class FragilePipeline:
             max_tokens=max_step_tokens(self.load),
             context_tokens=CONTEXT,
         )
-        stepper.set_stage(seat, 3)
+        stepper.set_limits(
+            max_rows=CONCURRENCY, max_tokens=max_step_tokens(self.load), context_tokens=CONTEXT, snapshots=SNAPSHOTS
+        )
+        stepper.set_stage(seat, len(self.edges) - 1)
         return stepper
 
     def load_layers(self, start: int, end: int) -> loader.LoadedSeat:
@@ -200,7 +205,7 @@ class FragilePipeline:
         given: Any = [] if tokens is None else tokens.tolist()
         answer = self.tail.finish_step(control, given, outputs)
         if control.asks_for_kept:
-            answer = replace(answer, kept_sequences=self.stages[-1].sessions.kept_sequences(MOST_SEQUENCES))
+            answer = answer_with_kept(answer, self.stages[-1].sessions)
         if loss is not None:
             raise PipelineBroken("samples", loss.victim, "lost")
         self.head.answered(step, decode(StepAnswer, encode(answer), 1 << 20))
@@ -211,4 +216,4 @@ class FragilePipeline:
             sessions = stepper.sessions
             assert (stepper.caches.count, stepper.caches.size_bytes, sessions.positions()) == (0, 0, {})
             reserved_bytes = CONCURRENCY * (CONTEXT * sessions.token_bytes + sessions.fixed_bytes)
-            assert sessions.size_bytes <= reserved_bytes
+            assert sessions.size_bytes <= reserved_bytes + sessions.snapshot_bytes

@@ -62,7 +62,7 @@ def test_the_same_beginning_is_used_where_caches_can_be_cut(name: str):
     assert cached_tokens(pipeline) == [45 if name in CAN_BE_CUT else 0]
     # The first session's caches were not changed by the second one.
     assert ask(pipeline, first, 3) == before
-    assert cached_tokens(pipeline) == [59 if name in CAN_BE_CUT else 0]
+    assert cached_tokens(pipeline) == [59]
 
 
 def test_short_beginnings_are_not_asked_for():

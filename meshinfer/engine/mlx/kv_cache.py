@@ -72,6 +72,8 @@ class Entry:
     length: int = 0
     """Number of tokens, if it is a cache of one sequence."""
     ahead: StepAhead | None = None
+    is_merged: bool = False
+    """It has mlx-lm's classes for batches. A model that cannot batch runs a batch of one on the classes for one sequence."""
 
     def full(self) -> Cache:
         return [self.distinct[place] for place in self.pattern]
@@ -87,7 +89,7 @@ class Entry:
 
     def copy(self) -> Entry:
         """A copy of the cache of one sequence, for another session. The arrays are shared until one of them changes."""
-        return Entry([_copied(own) for own in self.distinct], self.pattern, length=self.length)
+        return Entry([copy_of_cache(own) for own in self.distinct], self.pattern, length=self.length)
 
     @property
     def can_run_ahead(self) -> bool:
@@ -121,9 +123,11 @@ class Entry:
 
     def shorten(self, length: int) -> None:
         """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it."""
-        for own in self.distinct:
-            own.trim(self.length - length)
-            for part in parts_of(own):
+        for part in (part for own in self.distinct for part in parts_of(own)):
+            if (
+                type(part) in _PLAIN and part.is_trimmable() and not part.empty()
+            ):  # others were restored from a snapshot
+                part.trim(self.length - length)
                 part.keys = mx.contiguous(part.keys[..., :length, :])
                 part.values = mx.contiguous(part.values[..., :length, :])
                 mx.eval(part.keys, part.values)  # layer by layer, so that at most one is in memory twice
@@ -173,6 +177,9 @@ class CacheTable:
     def caches_by_session(self) -> dict[int, int]:
         """The number of each session's cache."""
         return {session: number for number, entry in self._entries.items() for session in entry.sessions}
+
+    def of_session(self, session: int) -> Entry:
+        return self._entry(self.caches_by_session().get(session, 0))
 
     def clear(self) -> None:
         self._entries.clear()
@@ -361,7 +368,8 @@ class CacheTable:
                 else:
                     raise ProtocolError(f"a batch of {len(sources)} rows", expected="one: this model cannot batch")
                 sessions = [session for source in sources for session in source.sessions]
-                self._add(number, Entry(merged, sources[0].pattern, len(sources), batched=True, sessions=sessions))
+                entry = Entry(merged, sources[0].pattern, len(sources), batched=True, sessions=sessions)
+                self._add(number, replace(entry, is_merged=self._merges))
             case "copy":
                 self._add(number, copy.deepcopy(self._source(operation)))
             case "extend":
@@ -533,7 +541,7 @@ def _with_keys_of(other: Any, cache: Any) -> Any:
         return caches.CacheList(*map(_with_keys_of, others, cache.caches))
     copied = object.__new__(type(cache))
     for name, content in vars(cache).items():
-        setattr(copied, name, getattr(other, name, None) if name in ("keys", "values") else _copied(content))
+        setattr(copied, name, getattr(other, name, None) if name in ("keys", "values") else copy_of_cache(content))
     return copied
 
 
@@ -575,7 +583,8 @@ def _take_sessions(
         for row, number in enumerate(entry.sessions)
         if row not in left and number in positions and number not in found
     ]
-    if not rows or not all(_can_extract_rows(own) for own in entry.distinct):
+    is_empty = all(own.empty() for own in entry.distinct)
+    if not rows or is_empty or (entry.is_merged and not all(_can_extract_rows(own) for own in entry.distinct)):
         return False
     if not entry.batched:
         singles = [entry]
@@ -583,10 +592,7 @@ def _take_sessions(
         plain = all(_is_plain(own) for own in entry.distinct)
         if entry.prepared and (left or set(entry.prepared) != {entry.prepared_run} or not plain):
             return False  # the announced tokens have run in part, and only mlx-lm knows where each row's padding is
-        if all(hasattr(part, "extract") for own in entry.distinct for part in parts_of(own)):
-            singles = _extract_rows(entry, rows, left)
-        else:  # a batch of one that was never merged
-            singles = [replace(entry, batched=False)]
+        singles = _extract_rows(entry, rows, left) if entry.is_merged else [replace(entry, batched=False)]
         for single in singles:
             position = positions[single.sessions[0]]
             parts = [part for cache in single.distinct for part in parts_of(cache)]
@@ -616,15 +622,15 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
     return singles
 
 
-def _copied(value: Any) -> Any:
+def copy_of_cache(value: Any) -> Any:
     """A copy of a cache or a part of it. Caches assign to parts of their arrays, which changes only the object they hold."""
     if isinstance(value, mx.array):
         return copy.copy(value)
     if isinstance(value, list | tuple):
         parts: Any = value
-        return type(parts)(_copied(part) for part in parts)
+        return type(parts)(copy_of_cache(part) for part in parts)
     if isinstance(value, KNOWN_CACHES):
         other = copy.copy(value)
-        vars(other).update({name: _copied(content) for name, content in vars(value).items()})
+        vars(other).update({name: copy_of_cache(content) for name, content in vars(value).items()})
         return other
     return value

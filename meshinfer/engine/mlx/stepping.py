@@ -18,6 +18,7 @@ from mlx_lm.models.cache import (
     BatchKVCache,
     BatchRotatingKVCache,
     CacheList,
+    ChunkedKVCache,
     KVCache,
     RotatingKVCache,
 )
@@ -37,6 +38,7 @@ from meshinfer.engine.mlx.memory import read_memory
 from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
+from meshinfer.engine.mlx.snapshots import MlxSnapshot, needs_snapshots, take_snapshot
 from meshinfer.engine.mlx.tensor_group import Exchange
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import TextModel
@@ -63,7 +65,8 @@ class Stepper(PipelineStage):
         self.stage = stage = seat.stage
         self.vocab_size = seat.vocab_size
         self.sampler = MlxSampler()
-        self.leads = seat.leads
+        self.leads, self.is_rank = seat.leads, seat.group is not None
+        self.needs_snapshots = any(map(needs_snapshots, stage.make_cache()))
         self.can_batch = stage.structure.batches
         can_replay = stage.recurrences is not None and seat.model_type not in _NOT_SPECULATED
         self.can_speculate = can_replay and can_roll_back(stage.make_cache())
@@ -190,6 +193,12 @@ class Stepper(PipelineStage):
     def copy_cache(self, session: int, length: int) -> Entry | None:
         self._forget_decodes()
         return self.caches.copy_of(session, length)
+
+    def take_snapshot(self, session: int, length: int) -> MlxSnapshot:
+        return take_snapshot(self.caches.of_session(session), length)
+
+    def restore_snapshot(self, session: int, snapshot: MlxSnapshot) -> None:
+        snapshot.restore(self.caches.single(self.batches().get(session, 0), session))
 
     def export_cache(self, cache: Entry, start: int) -> bytes:
         return export_entry(cache, start, self.stage.kv_format)
@@ -336,8 +345,9 @@ def _sizes(cache: Any) -> list[CacheSize]:
         return [CacheSize(cache.elements.per_token * cache.element_bytes, state_bytes=4 * cache.elements.fixed)]
     if isinstance(cache, ArraysCache):
         return [CacheSize(state_bytes=sum(one.nbytes // one.shape[0] for one in cache.cache if one is not None))]
-    if not isinstance(cache, KVCache | BatchKVCache | RotatingKVCache | BatchRotatingKVCache) or cache.keys is None:
+    kinds = KVCache | BatchKVCache | RotatingKVCache | BatchRotatingKVCache | ChunkedKVCache
+    if not isinstance(cache, kinds) or cache.keys is None:
         return []
     arrays: Any = (cache.keys, cache.values)
     per_token = sum(array.shape[1] * array.shape[3] * array.dtype.size for array in arrays)
-    return [CacheSize(per_token, cache.max_size if isinstance(cache, RotatingKVCache | BatchRotatingKVCache) else 0)]
+    return [CacheSize(per_token, getattr(cache, "max_size", 0) or getattr(cache, "chunk_size", 0))]

@@ -126,7 +126,10 @@ def config_of(name: str) -> dict[str, Any]:
 
 def make_model(name: str, seed: int = 0, **settings: Any) -> nn.Module:
     """A model with random weights, the same for the same seed."""
-    config = config_of(name) | settings
+    return model_of(config_of(name) | settings, seed)
+
+
+def model_of(config: dict[str, Any], seed: int = 0) -> nn.Module:
     module = importlib.import_module(f"mlx_lm.models.{config['model_type']}")
     mx.random.seed(seed)
     model = module.Model(module.ModelArgs.from_dict(config))

@@ -1,0 +1,77 @@
+"""Chooses the positions at which a session's KV cache gets snapshots. Pure.
+
+A recurrent state or a sliding window cannot be truncated. So the prefix cache serves another prompt only up to a *snapshot*: a
+copy of these parts at an earlier position. Snapshots are large, so they are taken only where prompts are likely to branch:
+
+    system prompt │ user │ assistant │ … │ user │ assistant, tool, … │ assistant:
+                  2      5               5      3           5        1
+
+1. The end of the prompt: for "regenerate", and for the next turn if the response is rendered differently there.
+2. The end of the system prompt and tools: for a new chat.
+3. The first assistant turn after the last question: templates drop the reasoning from there on when the next question comes.
+4. Where this prompt leaves the cached ones: the end of the previous response, or of the constant part of a raw prompt.
+5. At growing distances from the end, before an assistant turn if there is one: for an edited message.
+
+The first stage sends the positions with the session's start and ends prefill chunks there. So all stages take the same ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from meshinfer.wire.records import PromptOutline
+
+LEAST_SHARED_TOKENS = 32
+"""Shorter sequences are not kept, and a new session does not ask for fewer shared tokens: asking takes one traversal of
+the pipeline. Chat templates begin with up to this many equal tokens."""
+
+MOST_SNAPSHOTS = 8
+"""Of one session. Each further one costs a copy of the states, and may split a prefill chunk."""
+MAIN_SNAPSHOTS = 3
+"""So many of a session's first snapshots are worth more than the KV cache of an older conversation."""
+
+_TAIL_TOKENS = 16
+"""An assistant turn that begins this near the prompt's end also serves "regenerate". Only a `<think>` tail follows it."""
+_GRID_TOKENS = 512
+"""Between turns, snapshots lie at multiples of this, where prefill chunks end anyway. It is also the first distance."""
+_GROWTH = 4
+"""Ratio of the distances. A changed end then costs at most about this many times its own length."""
+
+
+def choose_snapshots(
+    prompt_tokens: int, outline: PromptOutline, held: Collection[int] = (), cached: int = 0, shared: int = 0
+) -> tuple[int, ...]:
+    """The positions of a session's snapshots, the most valuable first.
+
+    Args:
+        prompt_tokens: length of its prompt.
+        outline: the turns of its prompt.
+        held: snapshots that it inherits from the prefix cache.
+        cached: the tokens that it gets from there. New snapshots can only be taken from here on.
+        shared: the longest prefix that it shares with a cached sequence.
+    """
+    last = prompt_tokens - 1
+    end = max((turn for turn in outline.turns if last - _TAIL_TOKENS <= turn <= last), default=last)
+    branch = shared if cached + LEAST_SHARED_TOKENS <= shared < end else cached
+    likely = (end, outline.system_end, outline.question_end, branch)
+    chosen = [position for position in dict.fromkeys(likely) if LEAST_SHARED_TOKENS <= position <= last]
+    turns = [*held, *(turn for turn in outline.turns if turn > cached)]
+    grid = range(cached - cached % _GRID_TOKENS + _GRID_TOKENS, end, _GRID_TOKENS)
+    near, far = LEAST_SHARED_TOKENS, _GRID_TOKENS
+    while near < end:
+        # The earliest of each range: as the conversation grows, it moves on to the next range.
+        within = range(max(LEAST_SHARED_TOKENS, end - far + 1), end - near + 1)
+        found = _earliest(turns, within) or _earliest(grid, within)
+        if found and found not in chosen:
+            chosen.append(found)
+        near, far = far, far * _GROWTH
+    return tuple(chosen[:MOST_SNAPSHOTS])
+
+
+def tokens_to_snapshot(snapshots: Collection[int], position: int, most: int) -> int:
+    """How many of `most` tokens a step from `position` on may have without passing a snapshot."""
+    return min([most, *(each - position for each in snapshots if each > position)])
+
+
+def _earliest(positions: Sequence[int], within: range) -> int:
+    return min((position for position in positions if position in within), default=0)
