@@ -16,6 +16,12 @@ CHAT_TEMPLATE = (
     "{{ message['content'] }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
+THINKING_TEMPLATE = (
+    "{% for message in messages %}<|im_start|>{{ message['role'] }}\n"
+    "{{ message['content'].split('</think>')[-1] }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n{% endif %}"
+)
+"""Opens the reasoning for the model, and drops that of earlier turns."""
 SPECIAL_TOKENS = ("<s>", "<|im_start|>", "<|im_end|>")
 # Pairs that are merged to one token, in this order.
 _MERGES = (("h", "e"), ("l", "l"), ("he", "ll"), ("hell", "o"), ("t", "o"), ("Ġ", "t"), ("Ġt", "he"))

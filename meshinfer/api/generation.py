@@ -202,6 +202,7 @@ class Generation:
                 shares_caches=ask.exact_prompt is None,
                 guesses=ask.exact_prompt is None or ask.exact_prompt.guesses,
                 client=self.client,
+                outline=prompt.outline,
             )
 
         prompt_by_completion = [prompts[answer // ask.choices] for answer in range(ask.answers)]

@@ -11,6 +11,7 @@ from meshinfer.api.structured_output import grammar_for
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
 from meshinfer.text.interface import TextSide
+from meshinfer.wire.records import PromptOutline
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +24,7 @@ class Prompt:
     grammar: str = ""
     """What its completions have to match (`structured_output`). Empty: anything."""
     dropped_messages: int = 0
+    outline: PromptOutline = PromptOutline()
 
 
 def tokenised_prompts(
@@ -47,10 +49,10 @@ def tokenised_prompts(
         return (Prompt(exact_prompt_ids(ask.exact_prompt, model, vocab_size, seed)),)
     if ask.suffix:
         prompts = [_to_fill(prefix, ask, model, most_tokens) for prefix in ask.prompts]
-        return tuple(_with_grammar(prompt, ask, model, is_chat=False) for prompt in prompts)
+        return tuple(_finished(prompt, ask, model, is_chat=False) for prompt in prompts)
     if ask.prompts:
         prompts = [_to_continue(prompt, ask.echo, model, vocab_size, most_tokens) for prompt in ask.prompts]
-        return tuple(_with_grammar(prompt, ask, model, is_chat=False) for prompt in prompts)
+        return tuple(_finished(prompt, ask, model, is_chat=False) for prompt in prompts)
     is_chat = ask.plain_prompt is None or model.has_chat_template
 
     def render(messages: Messages) -> tuple[int, ...]:
@@ -70,7 +72,7 @@ def tokenised_prompts(
         token_ids, dropped = render(ask.messages), 0
     else:
         token_ids, dropped = fit_conversation(ask.messages, render, budget_tokens)
-    return (_with_grammar(Prompt(token_ids, dropped_messages=dropped), ask, model, is_chat=is_chat),)
+    return (_finished(Prompt(token_ids, dropped_messages=dropped), ask, model, is_chat=is_chat),)
 
 
 def plain_text(messages: Messages) -> str:
@@ -79,8 +81,10 @@ def plain_text(messages: Messages) -> str:
     return join_in_steps([*system, *(str(message["content"]) for message in messages if message["role"] != "system")])
 
 
-def _with_grammar(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
-    return replace(prompt, grammar=grammar_for(ask, model, prompt.token_ids, is_chat=is_chat))
+def _finished(prompt: Prompt, ask: GenerationInput, model: TextSide, *, is_chat: bool) -> Prompt:
+    """Add its grammar and its outline."""
+    grammar = grammar_for(ask, model, prompt.token_ids, is_chat=is_chat)
+    return replace(prompt, grammar=grammar, outline=model.outline(prompt.token_ids))
 
 
 def _to_fill(prefix: str | tuple[int, ...], ask: GenerationInput, model: TextSide, most_tokens: int) -> Prompt:

@@ -11,6 +11,8 @@ from typing import Any
 
 from meshinfer.text.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.turn_markers import TurnMarkers, outline_of
+from meshinfer.wire.records import PromptOutline
 
 _MARKER_TOKENS = 16
 """The end of a prompt in which a marker and whitespace after it are looked for."""
@@ -93,6 +95,15 @@ class TextSide:
         """
         raise NotImplementedError
 
+    @cached_property
+    def turn_markers(self) -> TurnMarkers:
+        """The tokens with which its chat template begins messages."""
+        return (), ()
+
+    def outline(self, token_ids: tuple[int, ...]) -> PromptOutline:
+        """Where the messages of a prompt begin."""
+        return outline_of(token_ids, self.turn_markers, self.prompt_text)
+
     # --- completions ------------------------------------------------------------------------------
 
     @cached_property
@@ -163,4 +174,5 @@ _FOR_ANSWERS = (
     "call_format",
     "reasoning_markers",
     "structural_markers",
+    "turn_markers",
 )

@@ -33,7 +33,7 @@ from typing import Any
 
 from tokenizers import AddedToken, Tokenizer
 
-from meshinfer.base.errors import NoChatTemplate
+from meshinfer.base.errors import MeshinferError, NoChatTemplate
 from meshinfer.models.formats.config import longest_context
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template, render_adapted
@@ -55,6 +55,7 @@ from meshinfer.text.tokenizer import load_tokenizer
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import own_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
+from meshinfer.text.turn_markers import TurnMarkers, learn_markers
 from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64
@@ -186,6 +187,13 @@ class TextModel(TextSide):
     @cached_property
     def structural_markers(self) -> tuple[str, ...]:
         return structural_markers(TokenizerFacts("", _Vocabulary(self._tokenizer)))
+
+    @cached_property
+    def turn_markers(self) -> TurnMarkers:
+        try:
+            return learn_markers(self.render_chat, self._special_text, lambda one: self.token_text(one)[0].isspace())
+        except MeshinferError:  # no template, or it rejects these conversations
+            return (), ()
 
     def render_chat(
         self,

@@ -8,7 +8,7 @@ from typing import Literal
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Workload
-from meshinfer.wire.records import Sampling
+from meshinfer.wire.records import PromptOutline, Sampling
 
 FinishReason = Literal["stop", "length"]
 
@@ -40,6 +40,8 @@ class GenerateRequest:
     """Identifies the client program, for fair queueing at an instance."""
     guesses: bool = True
     """Whether it may use speculative decoding."""
+    outline: PromptOutline = PromptOutline()
+    """Where its messages begin."""
 
 
 @dataclass(frozen=True, slots=True)

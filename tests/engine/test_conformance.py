@@ -92,10 +92,14 @@ def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
 class Pipeline:
     """The stages of a model in one process. Steps pass between them as plain buffers."""
 
-    def __init__(self, model: Model, cuts: Sequence[int] = CUTS, *, context: int = 128, drafts: bool = False) -> None:
+    def __init__(
+        self, model: Model, cuts: Sequence[int] = CUTS, *, context: int = 128, drafts: bool = False, snapshots: int = 4
+    ) -> None:
         edges = enumerate(itertools.pairwise([0, *cuts, LAYERS]))
         seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
-        placement = Placement(ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats)
+        placement = Placement(
+            ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots
+        )
         path = str(model.directory)
         self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", 8, 0, draft_path=path if drafts else "")
         self._model = model
@@ -103,6 +107,10 @@ class Pipeline:
         self.stages = [self._stage(index) for index in range(len(seats))]
         self.origin = Origin([])
         self._connect()
+
+    @property
+    def epoch(self) -> int:
+        return self._load.epoch
 
     def run(self, *records: OpenSession, until: Callable[[], bool] = lambda: False) -> list[list[int]]:
         self.origin = Origin(records)
@@ -113,6 +121,11 @@ class Pipeline:
         while self._first.has_work:
             self._first.turn()
         return list(self.origin.emitted.values())
+
+    def cancel(self) -> list[list[int]]:
+        """End the sessions that `run` has left running."""
+        self._first.origin_lost(cast("Channel", self.origin))
+        return self.finish()
 
     def fail_over(self, lost: int) -> list[list[int]]:
         """Replace a stage, and finish the sessions in the next epoch."""
@@ -131,10 +144,12 @@ class Pipeline:
         return stage
 
     def _connect(self) -> None:
-        context = self._load.placement.context_tokens
+        context, snapshots = self._load.placement.context_tokens, self._load.placement.snapshots
         for index, stage in enumerate(self.stages):
             stage.set_stage(index, len(self.stages))
-            stage.set_limits(max_rows=4, max_tokens=max_step_tokens(self._load), context_tokens=context, snapshots=4)
+            stage.set_limits(
+                max_rows=4, max_tokens=max_step_tokens(self._load), context_tokens=context, snapshots=snapshots
+            )
             stage.sessions.count_down(0.0)
         last = self.stages[-1]
         self._last = LastStage(lambda *sent: self.origin.hear(*sent), last.vocab_size, 4, sampler=last.sampler)  # noqa: PLW0108 - the origin changes

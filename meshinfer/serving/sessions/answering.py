@@ -199,6 +199,7 @@ class Answering:
             shares_caches=request.shares_caches,
             guesses=request.guesses,
             client=request.client,
+            outline=request.outline,
         )
         attempts.is_at_pool_end = ended = False
         try:
