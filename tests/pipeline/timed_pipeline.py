@@ -97,6 +97,7 @@ class TimedPipeline:
             sessions=SessionTable(sessions, CONTEXT_TOKENS),
             can_speculate=False,
             is_truncatable=True,
+            needs_snapshots=False,
             draft=None,
             token_array=list,
         )

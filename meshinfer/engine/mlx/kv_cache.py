@@ -33,7 +33,6 @@ from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.recurrences import RecordedStep
 from meshinfer.engine.mlx.stage import Cache, Stage, state_of
 from meshinfer.engine.mlx.structure import KNOWN_CACHES, arrays_in
-from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.wire.steps import CacheOperation
 
 
@@ -122,11 +121,12 @@ class Entry:
         return ahead.logits if ahead.rows == list(range(len(given))) else ahead.logits[mx.array(ahead.rows)]
 
     def shorten(self, length: int) -> None:
-        """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it."""
+        """Truncate the cache of one sequence and free the rest of its memory. `lowest` must allow it.
+
+        Parts that cannot be truncated have that length already, from a snapshot.
+        """
         for part in (part for own in self.distinct for part in parts_of(own)):
-            if (
-                type(part) in _PLAIN and part.is_trimmable() and not part.empty()
-            ):  # others were restored from a snapshot
+            if type(part) in _PLAIN and part.is_trimmable() and not part.empty():
                 part.trim(self.length - length)
                 part.keys = mx.contiguous(part.keys[..., :length, :])
                 part.values = mx.contiguous(part.values[..., :length, :])
@@ -557,7 +557,7 @@ def _filter(cache: Any, rows: Sequence[int]) -> None:
 def _can_extract_rows(cache: Any) -> bool:
     """Whether rows can be extracted: only from known classes, and only if all their arrays are filled."""
     return all(
-        (type(part) in (*_PLAIN, WrappedCache) and not part.empty())
+        (type(part) in _PLAIN and not part.empty())
         or (type(part) is caches.ArraysCache and all(array is not None for array in part.cache))
         for part in parts_of(cache)
     )
@@ -631,6 +631,6 @@ def copy_of_cache(value: Any) -> Any:
         return type(parts)(copy_of_cache(part) for part in parts)
     if isinstance(value, KNOWN_CACHES):
         other = copy.copy(value)
-        vars(other).update({name: copy_of_cache(content) for name, content in vars(value).items()})
+        vars(other).update({name: copy_of_cache(content) for name, content in vars(other).items()})
         return other
     return value
