@@ -47,8 +47,9 @@ class InputsOfBlocks {
         float* const first = out + row;
         int m = 0;
         for (; m + 4 <= count_; m += 4) products<Type, 4, W == 16 ? 2 : 1>(at, pitch, rows, m, first + m * stride, stride);
-        for (; m + 2 <= count_; m += 2) products<Type, 2, 2>(at, pitch, rows, m, first + m * stride, stride);
-        if (m < count_) products<Type, 1, 2>(at, pitch, rows, m, first + m * stride, stride);
+        if (count_ - m == 3) products<Type, 3, W == 16 ? 2 : 1>(at, pitch, rows, m, first + m * stride, stride);
+        if (count_ - m == 2) products<Type, 2, 2>(at, pitch, rows, m, first + m * stride, stride);
+        if (count_ - m == 1) products<Type, 1, 2>(at, pitch, rows, m, first + m * stride, stride);
       }
     });
   }

@@ -172,11 +172,11 @@ struct LargeBlock {
   const char* at;
   float scales[8], least[8];
   explicit LargeBlock(const char* block) : at(block) {
-    uint32_t s, m, rest;
-    std::memcpy(&s, at + 4, 4), std::memcpy(&m, at + 8, 4), std::memcpy(&rest, at + 12, 4);
-    const uint32_t packed[4] = {s & 0x3f3f3f3f, (rest & 0x0f0f0f0f) | (s >> 2 & 0x30303030),
-                                m & 0x3f3f3f3f, (rest >> 4 & 0x0f0f0f0f) | (m >> 2 & 0x30303030)};
-    scale_bytes((const uint8_t*)packed, half(at), scales, 8), scale_bytes((const uint8_t*)(packed + 2), -half(at + 2), least, 8);
+    using FourWords = VectorOf<uint32_t, 4>::type;
+    const auto head = load<FourWords>(at);  // two factors, four scales, four smallest values, the low bits of the others
+    const FourWords low = __builtin_shuffle(head, head >> 4, FourWords{1, 3, 2, 7}), high = __builtin_shuffle(head >> 2, FourWords{1, 1, 2, 2});
+    const FourWords packed = (low & FourWords{0x3f3f3f3f, 0x0f0f0f0f, 0x3f3f3f3f, 0x0f0f0f0f}) | (high & FourWords{0, 0x30303030, 0, 0x30303030});
+    scale_bytes((const uint8_t*)&packed, half(at), scales, 8), scale_bytes((const uint8_t*)&packed + 8, -half(at + 2), least, 8);
   }
 
   LaneWords integers(int g, int part) const {

@@ -25,14 +25,14 @@ class IntegerPanels {
   // Columns [from, to) of `count` rows of inputs, for matrices of the same kind as `w`.
   void prepare(const Weights& w, const float* const* x, int count, int from, int to) {
     count_ = count, from_ = from, to_ = to;
-    const int tiles = (count + INPUTS - 1) / INPUTS;  // for DEPTH columns
+    const int tiles = tile_count_ = (count + INPUTS - 1) / INPUTS;  // for DEPTH columns
     tiles_.resize((size_t)tiles * ((to - from + DEPTH - 1) / DEPTH));
     const auto round = w.bits == 4 ? w.group < 64 ? Tile::round<8, 32> : Tile::round<8, 64>
                                    : w.group < 64 ? Tile::round<4, 32> : Tile::round<4, 64>;
     Threads::shared().run(tiles, [&](int t) {
-      for (int i = 0; i < std::min(INPUTS, count - t * INPUTS); ++i)
+      for (int first = first_input(t), i = 0; first + i < first_input(t + 1); ++i)
         for (int k = from; k < to; k += DEPTH)
-          round(tiles_[(size_t)(k - from) / DEPTH * tiles + t], i, x[t * INPUTS + i] + k, std::min(to - k, DEPTH));
+          round(tiles_[(size_t)(k - from) / DEPTH * tiles + t], i, x[first + i] + k, std::min(to - k, DEPTH));
     });
   }
 
@@ -41,21 +41,23 @@ class IntegerPanels {
     static thread_local Panel panel;
     // Not `out` itself: its rows are far apart, so they would evict each other from the caches.
     static thread_local std::vector<Totals> totals;
-    totals.assign((count_ + INPUTS - 1) / INPUTS, Totals{});
+    totals.assign(tile_count_, Totals{});
     const Kind kind = kind_of(w);
     const Tile* tile = tiles_.data();
+    NextPanel next(w, row + ROWS, from_, to_, tile_count_ * (to_ - from_) / kind.group);
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);
       const bool is_last = from + depth == to_;
       kind.unpack(w, row, from, depth, panel);
-      fetch_after(w, row, from);
-      for (int m = 0; m < count_; m += INPUTS, ++tile) {
-        const int count = std::min(INPUTS, count_ - m);
+      fetch_groups(w, row + ROWS, from);
+      for (int t = 0, m = 0; t < tile_count_; ++t, ++tile) {
+        const int count = first_input(t + 1) - m;
         if (is_last)
           for (int i = 0; i < count; ++i)
             for (int r = 0; r <= ROWS; r += 16) __builtin_prefetch(out + (m + i) * stride + r, 1);
-        kind.products[(count - 1) / (INPUTS / 3)](*tile, panel, depth, totals[m / INPUTS].sums);
-        if (is_last) write(totals[m / INPUTS], count, std::min(ROWS, w.rows - row), out + m * stride, stride);
+        kind.products[(count - 1) / STEP](*tile, panel, depth, totals[t].sums, next);
+        if (is_last) write(totals[t], count, std::min(ROWS, w.rows - row), out + m * stride, stride);
+        m += count;
       }
     }
   }
@@ -69,6 +71,34 @@ class IntegerPanels {
 #else
   static constexpr int INPUTS = 6, DEPTH = 512;
 #endif
+
+  static constexpr int STEP = INPUTS / 6;  // there is a kernel for each multiple of this many inputs
+
+  // Tiles are equally full: a last one with few inputs would read the panel for little.
+  int first_input(int tile) const { return std::min(count_, ((count_ + STEP - 1) / STEP * tile / tile_count_) * STEP); }
+
+  // Fetches the weights of the next panel in their order in memory, a few lines with each group that is multiplied. Fetched in
+  // one burst, or in the order of their use, they would arrive late, which costs as much as 5 more inputs.
+  class NextPanel {
+   public:
+    NextPanel(const Weights& w, int row, int from, int to, int calls)
+        : at_(w.values + row * w.pitch + w.pitch * from / w.columns), pitch_(w.pitch), length_(w.pitch * (to - from) / w.columns),
+          end_(at_ + length_), rows_(std::min(ROWS, w.rows - row)), lines_((ROWS * (length_ / 64 + 1) + calls - 1) / calls) {}
+
+    void fetch_some() {
+      if (rows_ <= 0) return;
+      for (int i = 0; i < lines_; ++i) {
+        __builtin_prefetch(at_, 0, 2);
+        if ((at_ += 64) >= end_) end_ += pitch_, at_ = end_ - length_, --rows_;
+      }
+    }
+
+   private:
+    const char* at_;
+    int64_t pitch_, length_;
+    const char* end_;  // of this row's columns
+    int rows_, lines_;
+  };
 
   static constexpr int IN_WORD = IN_BYTES ? 4 : 2;  // columns
 
@@ -112,7 +142,8 @@ class IntegerPanels {
 
   struct Kind {
     void (*unpack)(const Weights&, int row, int from, int depth, Panel&);
-    void (*products[3])(const Tile&, const Panel&, int depth, Floats (&)[INPUTS][REGISTERS]);  // of a third, two and all INPUTS
+    int group;
+    void (*products[INPUTS / STEP])(const Tile&, const Panel&, int depth, Floats (&)[INPUTS][REGISTERS], NextPanel&);
   };
 
   static Kind kind_of(const Weights& w) {
@@ -124,8 +155,9 @@ class IntegerPanels {
   }
   template <int GROUP, bool HAS_LEAST>
   static Kind kind(decltype(Kind::unpack) unpack) {
-    constexpr int THIRD = INPUTS / 3;
-    return {unpack, {products<GROUP, HAS_LEAST, THIRD>, products<GROUP, HAS_LEAST, 2 * THIRD>, products<GROUP, HAS_LEAST, INPUTS>}};
+    return [&]<int... I>(std::integer_sequence<int, I...>) {
+      return Kind{unpack, GROUP, {products<GROUP, HAS_LEAST, (I + 1) * STEP>...}};
+    }(std::make_integer_sequence<int, INPUTS / STEP>());
   }
 
   // Rows that the matrix does not have repeat its last one.
@@ -137,11 +169,9 @@ class IntegerPanels {
         const auto blocks = blocks_at<Type, L>([&](int r) {
           return values + std::min(first + r, w.rows - row - 1) * w.pitch + k / Type::WEIGHTS * Type::BYTES;
         });
-        for (int i = 0; i < Type::SCALES; ++i) {
-          const int at = k / (Type::WEIGHTS / Type::SCALES) + i;
-          for (int r = 0; r < L; ++r) to.scales[at][first + r] = blocks[r].scales[i];
-          if constexpr (!Type::ZERO) for (int r = 0; r < L; ++r) to.least[at][first + r] = blocks[r].least[i];
-        }
+        const int at = k / (Type::WEIGHTS / Type::SCALES);
+        turn<Type::SCALES>([&](int r) { return blocks[r].scales; }, first, to.scales + at);
+        if constexpr (!Type::ZERO) turn<Type::SCALES>([&](int r) { return blocks[r].least; }, first, to.least + at);
         for (int g = 0; g < Type::WEIGHTS / 32; ++g)
           for (int part = 0; part < PARTS; ++part) {
             LaneWords q[L];
@@ -149,6 +179,18 @@ class IntegerPanels {
             split<8, Type::ZERO>(q, first, to.words + (k + 32 * g + 4 * L * part) / IN_WORD);
           }
       }
+  }
+
+  // to[i][first + r] = of_row(r)[i] for COUNT numbers of L rows.
+  template <int COUNT, class Row>
+  __attribute__((always_inline)) static void turn(const Row& of_row, int first, float (*to)[ROWS]) {
+    if constexpr (COUNT == 1) for (int r = 0; r < L; ++r) to[0][first + r] = of_row(r)[0];
+    for (int i = 0; i + L <= COUNT; i += L) {
+      LaneWords numbers[L];
+      for (int r = 0; r < L; ++r) numbers[r] = load<LaneWords>(of_row(r) + i);
+      transpose(numbers);
+      for (int j = 0; j < L; ++j) *(Lanes*)(to[i + j] + first) = (Lanes)numbers[j];
+    }
   }
 
   template <int BITS, bool IS_FP4 = false>
@@ -185,6 +227,16 @@ class IntegerPanels {
     constexpr int SIZE = bytes(F);
     const int64_t pitch = w.groups() * SIZE;
     const int rows = std::min(ROWS, w.rows - row), shift = __builtin_ctz(w.group), columns = std::min(w.group, 64);
+    if (rows == ROWS && w.group == columns && depth % (W * columns) == 0) {  // whole registers
+      for (int g = 0; g < depth / columns; g += W)
+        for (int first = 0; first < ROWS; first += W) {
+          Words wide[W];
+          for (int r = 0; r < W; ++r) wide[r] = (Words)widen<F>(numbers + (row + first + r) * pitch + ((from >> shift) + g) * SIZE);
+          transpose(wide);
+          for (int i = 0; i < W; ++i) *(Floats*)(to[g + i] + first) = (Floats)wide[i];
+        }
+      return;
+    }
     alignas(64) char stored[DEPTH / 32][ROWS * SIZE];
     if (rows < ROWS) std::memset(stored, 0, sizeof stored);
     int count = 0;
@@ -203,6 +255,8 @@ class IntegerPanels {
     using Elements = VectorOf<Element, IN_WORD * COUNT>::type;
     constexpr int EACH = 32 / IN_WORD / BITS;  // words of the panel that one of `q` gives
     transpose(q);
+    uint32_t* at = to[0] + first;
+    asm("" : "+r"(at));  // else GCC keeps the address of each word on the stack
     const auto word = [&](int i) __attribute__((always_inline)) {
       if constexpr (IS_FP4) return (V)((Elements)fp4_values(q[i / EACH], i % EACH) - (Element)ZERO);
       else return (V)(((Elements)q[i / EACH] >> (Element)(i % EACH * BITS) & (Element)((1 << BITS) - 1)) - (Element)ZERO);
@@ -214,20 +268,13 @@ class IntegerPanels {
 #else
       const V a = word(i), b = word(i + 1);
 #endif
-      std::memcpy(to[i] + first, &a, sizeof a), std::memcpy(to[i + 1] + first, &b, sizeof b);
+      *(V*)(at + i * ROWS) = a, *(V*)(at + (i + 1) * ROWS) = b;
     }
   }
 
-  // Fetches the weights of the next panel, whose short pieces of rows the processor would not foresee.
-  void fetch_after(const Weights& w, int row, int from) const {
-    const bool is_last = from + DEPTH >= to_;
-    const int64_t size = w.pitch * DEPTH / w.columns, next = w.pitch * (is_last ? from_ : from + DEPTH) / w.columns;
-    const char* at = w.values + (row + (is_last ? ROWS : 0)) * w.pitch + next;
-    for (int r = 0; r < ROWS; ++r, at += w.pitch)
-      for (int64_t i = 0; i < size; i += 64) __builtin_prefetch(at + i, 0, 2);
-    if (!w.bits) return;
-    // Scales and biases of the next rows: a part with each panel.
-    const int64_t all = ROWS * w.groups() * bytes(w.format), first = (row / ROWS + 1) * all;
+  // Fetches a part of the scales and biases of the panel at `row`.
+  static void fetch_groups(const Weights& w, int row, int from) {
+    const int64_t all = ROWS * w.groups() * bytes(w.format), first = row / ROWS * all;
     for (int64_t i = first + all * from / w.columns; i < first + all * (from + DEPTH) / w.columns; i += 64)
       __builtin_prefetch(w.scales + i, 0, 2), __builtin_prefetch(w.biases + i, 0, 2);
   }
@@ -285,8 +332,10 @@ class IntegerPanels {
 
   // total[m] = sum over `depth` columns of the m-th input times the panel, for M inputs.
   template <int GROUP, bool HAS_LEAST, int M>
-  __attribute__((noinline)) static void products(const Tile& x, const Panel& panel, int depth, Floats (&total)[INPUTS][REGISTERS]) {
+  __attribute__((noinline)) static void products(const Tile& x, const Panel& panel, int depth, Floats (&total)[INPUTS][REGISTERS],
+                                                 NextPanel& next) {
     for (int g = 0; g < depth / GROUP; ++g) {
+      next.fetch_some();
       Ints sum[M][REGISTERS] = {};
       add_up<GROUP>(x, panel, g, sum);
       for (int part = 0; part < REGISTERS; ++part) {
@@ -300,7 +349,7 @@ class IntegerPanels {
     }
   }
 
-  int count_ = 0, from_ = 0, to_ = 0;
+  int count_ = 0, tile_count_ = 0, from_ = 0, to_ = 0;
   std::vector<Tile> tiles_;
 };
 

@@ -21,12 +21,13 @@ namespace kernels {
 
 class FewInputs {
  public:
-  static constexpr int MOST = 16;
+  static constexpr int MOST = 16;  // for quantized weights
 
   // For more inputs, it is faster to unpack the weights into panels.
   static bool suits(const Weights& w, int count) {
+    if (!w.bits && w.blocks == Blocks::none) return count <= 24;  // plain numbers need no unpacking
     if (!IntegerPanels::are_faster(w)) return count <= MOST;
-    return count <= (W == 16 ? 8 : w.blocks != Blocks::none ? 7 : 11);
+    return count <= (W == 16 ? 8 : w.bits == 4 ? 6 : 4);
   }
 
   // `x`: `count` rows of inputs.

@@ -102,8 +102,9 @@ class InputsOfPacked {
       const int some = std::min(16, rows - row);
       int m = 0;
       for (; m + 4 <= count_; m += 4) products<BITS, F, STEP, 4>(w.from(row), some, m, out + row, stride);
-      for (; m + 2 <= count_; m += 2) products<BITS, F, STEP, 2>(w.from(row), some, m, out + row, stride);
-      if (m < count_) products<BITS, F, STEP, 1>(w.from(row), some, m, out + row, stride);
+      if (count_ - m == 3) products<BITS, F, STEP, 3>(w.from(row), some, m, out + row, stride);
+      if (count_ - m == 2) products<BITS, F, STEP, 2>(w.from(row), some, m, out + row, stride);
+      if (count_ - m == 1) products<BITS, F, STEP, 1>(w.from(row), some, m, out + row, stride);
     }
   }
 
@@ -153,9 +154,9 @@ class InputsOfPacked {
           }
         }
       }
-      const auto sum = [&](int i) { return total[i / R][i % R]; };
+      const auto sum = [&](int i) { return total[i / R % M][i % R]; };
       const auto all = sums(sum(0), sum(1), sum(2), sum(3));
-      for (int i = 0; i < 4; ++i) out[(m0 + i / R) * stride + row + i % R] = all[i];
+      for (int i = 0; i < M * R; ++i) out[(m0 + i / R) * stride + row + i % R] = all[i];
     }
   }
 

@@ -25,13 +25,18 @@ ManyInputs& many_inputs() {
   return kept;
 }
 
+// How many consecutive panels a thread takes, of `panels` in all. It fetches the next one while it multiplies, which matters until
+// arithmetic takes most of the time. With more inputs, single panels balance the threads better.
+int panels_in_share(int panels, int inputs) { return inputs > 64 ? 1 : std::max(1, panels / (8 * Threads::shared().count())); }
+
 // All matrices have the same columns, bits and group, or all have blocks.
 void multiply(const std::vector<Product>& products, const std::vector<const float*>& x) {
   auto& threads = Threads::shared();
   const int count = (int)x.size();
   const bool is_few = FewInputs::suits(products[0].weights, count);
   int64_t bytes = 0;
-  for (const Product& product : products) bytes += product.weights.rows * product.weights.pitch;
+  int panels = 0;
+  for (const Product& product : products) bytes += product.weights.rows * product.weights.pitch, panels += product.weights.rows / N;
   // Below some 100 KB of weights a second thread costs more than it brings.
   const bool is_small = is_few && (threads.count() == 1 || bytes < 100'000);
   const int64_t share = bytes / (4 * threads.count());  // about four shares for each thread
@@ -42,7 +47,9 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
   std::vector<Share> shares;
   for (const Product& product : products) {
     const int rows = product.weights.rows;
-    const int step = is_small ? rows : is_few ? std::max<int64_t>(64, share / product.weights.pitch / 4 * 4) : N;
+    const int step = is_small ? rows
+                     : is_few ? std::max<int64_t>(64, share / product.weights.pitch / 4 * 4)
+                              : N * panels_in_share(panels, count);
     for (int from = 0; from < rows; from += step) shares.push_back({&product, from, std::min(rows, from + step)});
   }
   if (is_few) {
@@ -61,7 +68,7 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
   in.each_part(products[0].weights, x.data(), count, [&] {
     threads.run((int)shares.size(), [&](int i) {
       const auto& [product, from, to] = shares[i];
-      in.multiply(product->weights, from / N, product->out + from, product->weights.rows);
+      for (int row = from; row < to; row += N) in.multiply(product->weights, row / N, product->out + row, product->weights.rows);
     });
   });
 }
@@ -77,14 +84,17 @@ void multiply_gated(const Weights& gate, const Weights& up, const std::vector<co
   // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
   ManyInputs& in = many_inputs();
   in.prepare(gate, x.data(), count, 0, gate.columns);
-  Threads::shared().run((gate.rows + N - 1) / N, [&](int panel) {
+  const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
+  Threads::shared().run((panels + step - 1) / step, [&](int share) {
     static thread_local std::vector<float> right;
     right.resize((size_t)count * N);
-    float* to = out + panel * N;
-    in.multiply(gate, panel, to, gate.rows);
-    in.multiply(up, panel, right.data(), N);
-    for (int m = 0; m < count; ++m, to += gate.rows)
-      silu_times(to, right.data() + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
+    for (int panel = share * step; panel < std::min(panels, (share + 1) * step); ++panel) {
+      float* to = out + panel * N;
+      in.multiply(gate, panel, to, gate.rows);
+      in.multiply(up, panel, right.data(), N);
+      for (int m = 0; m < count; ++m, to += gate.rows)
+        silu_times(to, right.data() + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
+    }
   });
 }
 
