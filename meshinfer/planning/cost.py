@@ -76,6 +76,11 @@ class LayerWork:
     """Size of one expert."""
     is_captured: bool = False
     """Whether a CPU runs its decode steps without building their graphs."""
+    recurrence: str = ""
+    """What it computes with its state (`RecurrenceSpeed.name`). A node without that speed is taken to only read the state."""
+    state_elements: float = 0.0
+    shares_cache: bool = False
+    """Whether the keys and values are those of an earlier layer."""
 
     def active_bytes(self, tokens: int) -> float:
         """Weights that a step with `tokens` tokens reads, which include every expert that at least one token uses.
@@ -110,6 +115,15 @@ class ModelWork:
     def hop_bytes_per_token(self) -> float:
         """Bytes that one stage sends to the next for each token."""
         return self.encoded_bytes_per_token or self.activation_bytes_per_token
+
+    @property
+    def prefilled_layers(self) -> int:
+        """Number of layers that a prefill chunk runs.
+
+        A separate step samples the prompt's last position. So a chunk only has to fill the caches: the last layer that has one
+        computes only keys and values, which take almost no time, and later layers nothing (20 of 35 in Gemma 4 E2B).
+        """
+        return next((index for index in range(len(self.layers) - 1, 0, -1) if not self.layers[index].shares_cache), 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,18 +215,28 @@ def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context:
     cached = layer.cached_tokens(context)
     read, flops = layer.active_bytes(batch), batch * layer.flops_per_token
     weights_seconds = few_rows_seconds(node, read, batch * layer.active_bytes(1) - read, flops)
-    cache_bytes = batch * (cached * layer.cache_bytes_per_token + layer.state_bytes)
-    reading = weights_seconds + cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second)
-    flops += batch * cached * layer.attention_flops_per_pair
+    recurrence = node.recurrence(layer.recurrence)
+    cache_bytes = batch * (cached * layer.cache_bytes_per_token + (0.0 if recurrence else layer.state_bytes))
+    attention = max(
+        cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second),
+        batch * cached * layer.attention_flops_per_pair / (node.attention_flops_per_second or node.flops_per_second),
+    )
+    state = batch * layer.state_elements * recurrence.step_element_seconds if recurrence else 0.0
+    overhead = recurrence.layer_seconds if recurrence else node.layer_overhead_seconds
     graph = 0.0 if layer.is_captured else node.graph_seconds
-    return share * max(reading, flops / node.flops_per_second) + node.layer_overhead_seconds + graph
+    return share * (max(weights_seconds, flops / node.flops_per_second) + attention + state) + overhead + graph
 
 
 def layer_prefill_seconds(layer: LayerWork, node: NodeSpeed, chunk: int, context: float, share: float = 1.0) -> float:
     """One prefill chunk of `chunk` tokens with a mean context of `context`."""
-    flops = chunk * (layer.flops_per_token + layer.cached_tokens(context) * layer.attention_flops_per_pair)
+    seconds = many_rows_seconds(node, layer.active_bytes(chunk), chunk * layer.flops_per_token)
+    pairs = chunk * layer.cached_tokens(context)
+    seconds += pairs * layer.attention_flops_per_pair / (node.attention_flops_per_second or node.flops_per_second)
     overhead = node.layer_overhead_seconds + node.graph_seconds
-    return share * many_rows_seconds(node, layer.active_bytes(chunk), flops) + overhead
+    if recurrence := node.recurrence(layer.recurrence):
+        seconds += chunk * layer.state_elements * recurrence.token_element_seconds
+        overhead += chunk * recurrence.token_seconds
+    return share * seconds + overhead
 
 
 def many_rows_seconds(node: NodeSpeed, read_bytes: float, flops: float) -> float:
@@ -258,13 +282,9 @@ def _over_layers(layers: Sequence[LayerWork], stage: StageSpeed, seconds: Callab
 
 
 def prefill_time(model: ModelWork, stage: StageSpeed, chunk: int, context: float) -> StageTime:
-    """One prefill chunk of a stage.
-
-    A separate step samples the prompt's last position. So a chunk's final hidden states are not needed, and the engine
-    does not compute them: no LM head, and of the model's last layer only keys and values, which take almost no time.
-    """
+    """One prefill chunk of a stage. It runs no LM head, and only `ModelWork.prefilled_layers`."""
     work = stage.work or model
-    layers = work.layers[stage.start : min(stage.end, len(work.layers) - 1)]
+    layers = work.layers[stage.start : min(stage.end, work.prefilled_layers)]
     compute = _over_layers(layers, stage, partial(layer_prefill_seconds, chunk=chunk, context=context))
     if stage.start == 0:
         compute += embedding_seconds(work, stage, chunk)

@@ -7,15 +7,24 @@ the third digit changes no plan, and every node plans with the same numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import astuple, dataclass
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.work import recurrence_of
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Link
-from meshinfer.topology.speed import LEAST_RATE, LinkSpeed, NodeSpeed, engine_kind, is_plausible
+from meshinfer.topology.speed import (
+    LEAST_RATE,
+    RECURRENCES,
+    LinkSpeed,
+    NodeSpeed,
+    RecurrenceSpeed,
+    engine_kind,
+    is_plausible,
+)
 
 UNMEASURED_NODE = NodeSpeed(
     stream_bytes_per_second=2e9,
@@ -27,6 +36,11 @@ UNMEASURED_NODE = NodeSpeed(
 """One core of an old laptop: the rate at which one thread reads 4-bit weights, and a tenth of its arithmetic rate."""
 UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
 """The same for a CPU without the kernels."""
+FUSED_RECURRENCE = (8.0, 20.0)
+"""For a recurrence that a node has not measured: an element of state takes as long as this many bytes of weights in a decode
+step, and as this many FLOPs for each token of a chunk. From the CPU kernels; Metal has fused kernels, too."""
+UNFUSED_RECURRENCE = (100.0, 600.0)
+"""The same with MLX's single operations, as on a CPU with an earlier release."""
 UNMEASURED_RTT_SECONDS = 0.15
 """Round trip of a link that is not measured yet, such as to a node that has just joined. It is that of an internet link
 (Petals uses the same value): a plan is possible, and any measured LAN or Wi-Fi link is preferred."""
@@ -65,26 +79,70 @@ def assumed_speed(node: NodeCard) -> NodeSpeed:
 
 
 def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
-    """Speed of `node` with the weight formats of `card`."""
+    """Speed of `node` with the weight formats and the recurrences of `card`."""
     measured = {each.kind: each.speed for each in node.speeds}
     if not has_speeds(node):
         speed = assumed_speed(node)
-        return NodeRates(speed, speed, "its measured speed is implausible" if measured else "speed not measured yet")
+        why = "its measured speed is implausible" if measured else "speed not measured yet"
+        return NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
     kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
     missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
-    speeds = [measured.get(kind) or _slowest(measured.values()) for kind in kinds]
+    layers, head = (measured.get(kind) or _slowest(measured.values()) for kind in kinds)
+    layers, has_all = with_recurrences(layers, measured.values(), node, card)
+    assumed = "" if has_all else "speed of recurrent layers not measured"
+    assumed = f"speed with {' and '.join(missing)} not measured, taken from its slowest format" if missing else assumed
     # Measured speeds exclude the effect of other programs, which `slowdown` adds.
-    layers, head = (_rounded(speed, node.slowdown) for speed in speeds)
-    assumed = f"speed with {' and '.join(missing)} not measured, taken from its slowest format" if missing else ""
-    return NodeRates(layers, head, assumed)
+    return NodeRates(_rounded(layers, node.slowdown), _rounded(head, node.slowdown), assumed)
+
+
+def with_recurrences(
+    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard, card: ModelCard
+) -> tuple[NodeSpeed, bool]:
+    """`speed` with the recurrences of `card`, and whether all were measured, with this format of weights or another."""
+    if not card.needs_snapshots:
+        return speed, True
+    is_earlier_release = bool(others) and not speed.attention_flops_per_second
+    if is_earlier_release:  # it captures no steps of such models
+        speed = replace(
+            speed, layer_overhead_seconds=speed.layer_overhead_seconds + speed.graph_seconds, graph_seconds=0.0
+        )
+    names = sorted({recurrence_of(layer) for layer in card.layers}.intersection(RECURRENCES))
+    found = {name: next(filter(None, (each.recurrence(name) for each in (speed, *others))), None) for name in names}
+    is_fused = node.platform.startswith("Darwin") or (node.arithmetic.has_kernels and not is_earlier_release)
+    recurrences = tuple(each or _assumed_recurrence(name, speed, is_fused) for name, each in found.items())
+    return replace(speed, recurrences=recurrences), all(found.values())
+
+
+def _assumed_recurrence(name: str, speed: NodeSpeed, is_fused: bool) -> RecurrenceSpeed:
+    """An estimate from the node's other speeds."""
+    step_bytes, token_flops = FUSED_RECURRENCE if is_fused and name != "scan" else UNFUSED_RECURRENCE
+    has_loop = name == "scan" or (name == "delta" and not is_fused)
+    return RecurrenceSpeed(
+        name,
+        speed.layer_overhead_seconds,
+        step_bytes / speed.stream_bytes_per_second,
+        speed.layer_overhead_seconds / 2 if has_loop else 0.0,
+        token_flops / speed.flops_per_second,
+    )
 
 
 def _slowest(speeds: Iterable[NodeSpeed]) -> NodeSpeed:
-    columns = list(zip(*(astuple(speed) for speed in speeds), strict=True))
-    stream, flops, step, sampling, layer, cache, row, unpack, graph = columns
+    columns = list(zip(*(speed.numbers for speed in speeds), strict=True))
+    stream, flops, step, sampling, layer, cache, row, unpack, graph, attention = columns
     # A 0 in these two columns means unlimited, so it is not the minimum.
     row, unpack = (min((rate for rate in column if rate), default=0.0) for column in (row, unpack))
-    return NodeSpeed(min(stream), min(flops), max(step), max(sampling), max(layer), min(cache), row, unpack, max(graph))
+    return NodeSpeed(
+        min(stream),
+        min(flops),
+        max(step),
+        max(sampling),
+        max(layer),
+        min(cache),
+        row,
+        unpack,
+        max(graph),
+        min(attention),
+    )
 
 
 def _rounded(speed: NodeSpeed, slowdown: float) -> NodeSpeed:
@@ -98,6 +156,11 @@ def _rounded(speed: NodeSpeed, slowdown: float) -> NodeSpeed:
         _quantised_if_any(speed.row_bytes_per_second) / slowdown,
         _quantised_if_any(speed.pass_bytes_per_second) / slowdown,
         quantise(speed.graph_seconds) * slowdown,
+        _quantised_if_any(speed.attention_flops_per_second) / slowdown,
+        tuple(
+            RecurrenceSpeed(each.name, *(quantise(seconds) * slowdown for seconds in each.times))
+            for each in speed.recurrences
+        ),
     )
 
 

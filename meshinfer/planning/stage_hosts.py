@@ -269,9 +269,9 @@ class StageHosts:
                 costs[id(layer)] = chunk, step, chunk + terms.steps * step + fetching
             chunk, step, total = costs[id(layer)]
             layers.append((terms.at_bottleneck(chunk, step), total))
-        # In a prefill chunk the last layer computes only keys and values, which take no time (`cost.prefill_time`).
-        chunk, step, total = costs[id(work.layers[-1])]
-        layers[-1] = terms.at_bottleneck(reduce_chunk, step), total - chunk + reduce_chunk
+        for index in range(work.prefilled_layers, len(layers)):
+            chunk, step, total = costs[id(work.layers[index])]
+            layers[index] = terms.at_bottleneck(reduce_chunk, step), total - chunk + reduce_chunk
         sums = [tuple(accumulate(column, initial=0)) for column in zip(*layers, strict=True)]
         self._tables[key] = tuple(tuple(column[bound] for bound in self.bounds) for column in sums)
         return self._tables[key]

@@ -8,12 +8,14 @@ rather than low.
 from __future__ import annotations
 
 from meshinfer.planning.cost import LayerWork, ModelWork
-from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.model_card import STATE_ELEMENT_BYTES, LayerCard, ModelCard, TensorBytes
 from meshinfer.topology.activation_encoding import ActivationEncoding, encoded_bytes_per_element
 from meshinfer.topology.arithmetic import Arithmetic
 
 ASSUMED_WEIGHTS_PER_PACKED_BYTE = 2
 """Used to estimate FLOPs where a card has none: 4 bits per weight, the usual quantisation."""
+_LARGEST_CONVOLUTION_STATE = 2**15
+"""In elements. LFM2 has 4,096, and the smallest Qwen 3.5 has 280,000."""
 
 
 def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
@@ -22,8 +24,7 @@ def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: Acti
     kv_element = card.kv_element_bytes(arithmetic)
     distinct = dict.fromkeys(card.layers)
     # Cards do not show the rarer obstacles, such as latent attention. Calibration by real steps corrects for them.
-    is_captured = not any(layer.kv_tokens_limit or layer.state_elements for layer in distinct)
-    layers = {layer: layer_work(layer, arithmetic, element, is_captured, kv_element) for layer in distinct}
+    layers = {layer: layer_work(layer, arithmetic, element, True, kv_element) for layer in distinct}
     lm_head = card.embedding if card.tied_embeddings else card.head
     row = card.embedding_row.resident(arithmetic)
     carried = card.activation_elements_per_token or card.hidden_size
@@ -48,18 +49,29 @@ def layer_work(
     weights, expert = layer.weights.resident(arithmetic), layer.expert.resident(arithmetic)
     # A card from another node may claim experts larger than its whole layer.
     experts = layer.experts if expert and layer.experts * expert <= weights else 0
+    attended = layer.kv_elements_per_token + layer.shared_kv_elements_per_token
     return LayerWork(
         dense_bytes=float(weights - experts * expert),
         flops_per_token=float(layer.flops_per_token or _estimated_flops(layer.weights)),
-        cache_bytes_per_token=float(layer.kv_elements_per_token * (kv_element_bytes or element_bytes)),
+        cache_bytes_per_token=float(attended * (kv_element_bytes or element_bytes)),
         cache_tokens_limit=layer.kv_tokens_limit,
-        state_bytes=float(layer.state_elements * element_bytes),
+        state_bytes=float(layer.state_elements * STATE_ELEMENT_BYTES),
         attention_flops_per_pair=float(layer.attention_flops_per_pair),
         experts=experts,
         experts_per_token=min(layer.experts_per_token, experts),
         expert_bytes=float(expert),
         is_captured=is_captured,
+        recurrence=recurrence_of(layer),
+        state_elements=float(layer.state_elements),
+        shares_cache=bool(layer.shared_kv_elements_per_token and not layer.kv_elements_per_token),
     )
+
+
+def recurrence_of(layer: LayerCard) -> str:
+    """`layer.recurrence`. For a card of an earlier release, the commonest one with a state of this size."""
+    if layer.recurrence or not layer.state_elements:
+        return layer.recurrence
+    return "conv" if layer.state_elements <= _LARGEST_CONVOLUTION_STATE else "delta"
 
 
 def _estimated_flops(weights: TensorBytes) -> int:

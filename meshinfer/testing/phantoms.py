@@ -108,8 +108,8 @@ class Phantom:
                 node.name,
                 node.free_bytes,
                 runner_overhead_bytes=192 * 1024**2,
-                # Without `graph_seconds`, which no phantom has: drawing its noise would change the mesh of each seed.
-                speeds=(KindSpeed(WEIGHT_KIND, NodeSpeed(*(off(number) for number in astuple(node.speed)[:-1]))),),
+                # Without the fields from `graph_seconds` on, which no phantom has: drawing their noise would change the mesh of each seed.
+                speeds=(KindSpeed(WEIGHT_KIND, NodeSpeed(*(off(number) for number in astuple(node.speed)[:8]))),),
             )
             for node in self.nodes
         ]

@@ -7,7 +7,7 @@ The digest covers measurements rounded to two significant digits, so that noise 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
 
@@ -15,11 +15,19 @@ from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
 from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.speed import NodeSpeed
 
 
 def quantise(value: float) -> float:
     """`value` to two significant digits."""
     return float(f"{value:.1e}")
+
+
+def _quantised(speed: NodeSpeed) -> tuple[object, ...]:
+    """For the digest. Fields that earlier releases do not have are left out while they are empty."""
+    *earlier, attention = map(quantise, speed.numbers)
+    recurrences = ((each.name, *map(quantise, each.times)) for each in speed.recurrences)
+    return (*earlier, *((attention,) if attention else ()), *recurrences)
 
 
 def _to_milliseconds(seconds: float) -> int:
@@ -125,7 +133,7 @@ class Topology:
                     card.blocked,
                     tuple((model.model_id, model.digest) for model in card.models),
                     tuple((seat.instance_id, seat.epoch, seat.seat_index, seat.state) for seat in card.seats),
-                    tuple((each.kind, *map(quantise, astuple(each.speed))) for each in card.speeds),
+                    tuple((each.kind, *_quantised(each.speed)) for each in card.speeds),
                     card.slowdown,
                     card.mlx_channels,
                     *(

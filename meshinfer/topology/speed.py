@@ -9,10 +9,10 @@ the weights, so a node has one `NodeSpeed` per format.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Annotated
 
-from meshinfer.base.bounds import between
+from meshinfer.base.bounds import between, sized
 from meshinfer.topology.arithmetic import Arithmetic
 
 FLOAT_KINDS = ("float32", "bfloat16", "float16")
@@ -44,6 +44,26 @@ Seconds = Annotated[float, between(0, 3600)]
 
 
 @dataclass(frozen=True, slots=True)
+class RecurrenceSpeed:
+    """Times of a recurrent layer besides its matrix products. Without a fused kernel they are tens of times longer."""
+
+    name: Annotated[str, sized(1, 32)]
+    """One of `RECURRENCES`."""
+    layer_seconds: Seconds
+    """Fixed time of the layer in a decode step, in place of `NodeSpeed.layer_overhead_seconds`."""
+    step_element_seconds: Seconds
+    """For each session of a decode step and each element of its state, which is read and written."""
+    token_seconds: Seconds
+    """Fixed time for each token of a prefill chunk: without a kernel, each takes operations of its own."""
+    token_element_seconds: Seconds
+    """For each token of a prefill chunk and each element of the state."""
+
+    @property
+    def times(self) -> tuple[float, float, float, float]:
+        return self.layer_seconds, self.step_element_seconds, self.token_seconds, self.token_element_seconds
+
+
+@dataclass(frozen=True, slots=True)
 class NodeSpeed:
     """Speed of one node with weights of one format."""
 
@@ -69,6 +89,18 @@ class NodeSpeed:
     meanwhile. Measured on CPUs with 4 bits: this takes as long as the arithmetic of 60 tokens."""
     graph_seconds: Seconds = 0.0
     """Further time of each layer in a step that is not captured. 0: this engine captures no steps."""
+    attention_flops_per_second: Annotated[float, between(0, 1e18)] = 0.0
+    """Arithmetic of attention in a prefill chunk. 0: as `flops_per_second`. Only earlier releases do not measure it."""
+    recurrences: Annotated[tuple[RecurrenceSpeed, ...], sized(0, 16)] = ()
+    """Those that models in the mesh have. They hardly depend on the format of the weights."""
+
+    @property
+    def numbers(self) -> tuple[float, ...]:
+        """All fields but `recurrences`, in their order."""
+        return tuple(getattr(self, field.name) for field in fields(self) if field.name != "recurrences")
+
+    def recurrence(self, name: str) -> RecurrenceSpeed | None:
+        return next((each for each in self.recurrences if each.name == name), None) if name else None
 
     def slower(self, factor: float) -> NodeSpeed:
         """The speed at which everything takes `factor` times as long, within the bounds of the fields."""
@@ -89,6 +121,8 @@ class NodeSpeed:
             rate(self.row_bytes_per_second),
             rate(self.pass_bytes_per_second),
             seconds(self.graph_seconds),
+            rate(self.attention_flops_per_second),
+            tuple(RecurrenceSpeed(each.name, *map(seconds, each.times)) for each in self.recurrences),
         )
 
     def to_json(self) -> dict[str, float | None]:
@@ -99,9 +133,15 @@ class NodeSpeed:
             "cache_gb": round(self.cache_bytes_per_second / 1e9, 3) or None,
             "row_gb": round(self.row_bytes_per_second / 1e9, 3) or None,
             "pass_gb": round(self.pass_bytes_per_second / 1e9, 3) or None,
+            "attention_gflops": round(self.attention_flops_per_second / 1e9, 1) or None,
             "step_overhead_us": round(self.step_overhead_seconds * 1e6, 1),
             "layer_overhead_us": round(self.layer_overhead_seconds * 1e6, 1),
             "sampling_us": round(self.sampling_seconds * 1e6, 1),
+            **{
+                f"{each.name}_{what}_ps_per_element": round(seconds * 1e12, 1)
+                for each in self.recurrences
+                for what, seconds in (("decode", each.step_element_seconds), ("prefill", each.token_element_seconds))
+            },
         }
 
 

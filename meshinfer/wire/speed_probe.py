@@ -7,13 +7,15 @@ stored model, so that the probe measures matrix products of realistic sizes.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import at_least, sized
 from meshinfer.base.errors import BadInput
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.topology.speed import BLOCK_KINDS, FLOAT_KINDS, NodeSpeed
+from meshinfer.planning.work import recurrence_of
+from meshinfer.topology.speed import BLOCK_KINDS, FLOAT_KINDS, RECURRENCES, NodeSpeed
 
 _AFFINE = re.compile(r"q([234568])g(16|32|64|128)")
 _OTHER_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
@@ -65,34 +67,48 @@ class LayerShape:
     heads: int = 16
     kv_heads: int = 4
     vocabulary: int = 65_536
+    recurrences: tuple[str, ...] = ()
+    """Recurrences to measure as well, in ascending order."""
 
     @classmethod
     def of(cls, card: ModelCard) -> LayerShape:
         """The shape of a model's layers. The default shape if the card has no valid sizes."""
-        default = cls()
+        default = cls().with_recurrences(recurrence_of(layer) for layer in card.layers)
         hidden, heads = card.hidden_size, card.attention_heads
         if not (hidden and heads and hidden % heads == 0 and card.intermediate_size):
             return default
         head_width = hidden // heads
         kv_heads = max((layer.kv_elements_per_token for layer in card.layers), default=0) // (2 * head_width)
         fits = 0 < kv_heads <= heads and heads % kv_heads == 0
-        return cls(hidden, card.intermediate_size, heads, kv_heads if fits else heads, max(card.vocab_size, 2))
+        sizes = hidden, card.intermediate_size, heads, kv_heads if fits else heads, max(card.vocab_size, 2)
+        return cls(*sizes, default.recurrences)
 
     @classmethod
     def parse(cls, text: str) -> LayerShape:
-        """Parse `576x1536x9x3x49152`: hidden, intermediate, heads, key-value heads, vocabulary.
+        """Parse `576x1536x9x3x49152`: hidden, intermediate, heads, key-value heads, vocabulary. `+delta` adds a recurrence.
 
         Raises:
             BadInput: `text` is not five numbers, or they do not fit together.
         """
-        match = _SHAPE.fullmatch(text)
-        shape = cls(*map(int, match.groups())) if match else None
-        if shape is None or shape.hidden % shape.heads or shape.heads % shape.kv_heads:
+        sizes, *recurrences = text.split("+")
+        match = _SHAPE.fullmatch(sizes)
+        shape = cls(*(int(size) for size in match.groups())) if match else None  # pyright: ignore[reportArgumentType]
+        if (
+            shape is None
+            or not set(recurrences) <= set(RECURRENCES)
+            or shape.hidden % shape.heads
+            or shape.heads % shape.kv_heads
+        ):
             raise BadInput(f"{text[:60]!r} is no layer's shape", expected="such as 576x1536x9x3x49152")
-        return shape
+        return shape.with_recurrences(recurrences)
+
+    def with_recurrences(self, names: Iterable[str]) -> LayerShape:
+        """This shape with further recurrences. Those that this build does not know are left out."""
+        return replace(self, recurrences=tuple(sorted({*self.recurrences, *names}.intersection(RECURRENCES))))
 
     def __str__(self) -> str:
-        return f"{self.hidden}x{self.intermediate}x{self.heads}x{self.kv_heads}x{self.vocabulary}"
+        sizes = f"{self.hidden}x{self.intermediate}x{self.heads}x{self.kv_heads}x{self.vocabulary}"
+        return "+".join((sizes, *self.recurrences))
 
     @property
     def head_width(self) -> int:

@@ -71,7 +71,7 @@ def test_decode_reads_weights_and_caches():
     # (1000 weights + 2 sessions × 50 tokens × 10) bytes at 1000 per second. The arithmetic takes less.
     assert layer_decode_seconds(LAYER, NODE, 2, 50) == pytest.approx(2.0)
     slow_arithmetic = replace(NODE, flops_per_second=1000.0)
-    assert layer_decode_seconds(LAYER, slow_arithmetic, 2, 50) == pytest.approx(2 * (2000 + 50 * 4) / 1000)
+    assert layer_decode_seconds(LAYER, slow_arithmetic, 2, 50) == pytest.approx(2 * (2000 + 50 * 10) / 1000)
     assert layer_decode_seconds(LAYER, NODE, 2, 50, share=0.5) == pytest.approx(1.0)
 
 
@@ -86,7 +86,7 @@ def test_state_is_read_independent_of_the_context():
 
 def test_prefill_is_limited_by_arithmetic_and_short_chunks_by_memory():
     assert layer_prefill_seconds(LAYER, NODE, 10_000, 100) == pytest.approx(10_000 * (2000 + 400) / 1e6)
-    assert layer_prefill_seconds(LAYER, NODE, 1, 100) == pytest.approx(1.0)  # reading the weights takes longer
+    assert layer_prefill_seconds(LAYER, NODE, 1, 100) == pytest.approx(1.0004)  # reading the weights takes longer
 
 
 def test_layers_have_an_overhead_and_caches_their_own_rate() -> None:

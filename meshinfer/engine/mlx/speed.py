@@ -1,7 +1,7 @@
 """Measures how fast this machine runs layers: the fields of `NodeSpeed`, for each format of weights.
 
 The measured layers are those of mlx-lm's Llama, with the sizes of a model on this node and random weights. They run as
-in a seat: same modules, caches, float type and kernels. The results are the rates and times that the cost model uses:
+in a seat (`random_stage`). The results are the rates and times that the cost model uses:
 
 | measured | gives |
 |---|---|
@@ -12,6 +12,8 @@ in a seat: same modules, caches, float type and kernels. The results are the rat
 | the same step for two sessions | row rate: bytes of a layer / additional time |
 | a short and a long prefill chunk | FLOP/s: additional work / additional time of the long one |
 | what remains of the chunk's time | pass rate: bytes of a layer / that time |
+| a short chunk after a long context | FLOP/s of attention: its work / additional time |
+| steps and chunks of recurrent layers, with narrow and with usual states | `RecurrenceSpeed`: the time beyond that of their matrices |
 
 Whole layers are measured instead of single matrix products, because the operations in between (norms, rotary positions,
 softmax, unpacking) also take time in proportion to the sizes: on a CPU a third of a prefill. The part that does not
@@ -22,35 +24,24 @@ Times are taken with `Platform.timer`. Runs in which another program took a core
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from dataclasses import dataclass, replace
-from functools import lru_cache, partial
-from typing import Any
+from dataclasses import replace
+from functools import partial
 
 import mlx.core as mx
-from mlx import nn
-from mlx.utils import tree_map_with_path
-from mlx_lm.models.llama import Model, ModelArgs
 
-from meshinfer.engine.mlx.captured_steps import CapturedSteps
-from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.cpu.library import resumer, thread_count
-from meshinfer.engine.mlx.gguf.layers import use_blocks
-from meshinfer.engine.mlx.gpu_steps import without_needless_masks
-from meshinfer.engine.mlx.loader import parameters_of
-from meshinfer.engine.mlx.platform import Platform, uses_gpu_path
+from meshinfer.engine.mlx.platform import Platform
+from meshinfer.engine.mlx.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.repeat import Clock, Times, repeat
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
-from meshinfer.engine.mlx.stage import Stage
-from meshinfer.models.formats.gguf import BLOCK_SIZES
+from meshinfer.planning.cost import many_rows_seconds
 from meshinfer.system.cpu import waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.speed import NodeSpeed, engine_kind
+from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed, engine_kind
 from meshinfer.wire.records import Sampling
-from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, Packing, packing_of
+from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, packing_of
 
 WORKING_SET_BYTES = 64 * 2**20
 """Weights that the decode run reads, always in the same order, so that a smaller processor cache never holds them when
@@ -70,12 +61,12 @@ does not grow with the length is a visible share."""
 CHUNK_LAYERS = 2
 LEAST_CHUNK_RUNS = 3
 """Runs of a prefill chunk that must fit into its time; otherwise the chunk is shorter."""
-CONTEXT_TOKENS = 4096
-"""Context of the cache-rate run: long enough that reading it takes a measurable part of the step."""
+RECURRENT_LAYERS = 8
+"""Recurrent layers of a decode step. Their states have 16 MB: more than a core's own caches hold."""
+RECURRENCE_SHARE = 0.3
+"""Each recurrence lengthens a probe by at most this share. Nodes measure only those of the models in their mesh."""
 _NOISE_SHARE = 0.05
 """An addition of less than this share to a run's time is taken for noise."""
-NARROW = LayerShape(hidden=128, intermediate=128, heads=2, kv_heads=1, vocabulary=128)
-"""The narrowest layers that quantisation in groups of 128 allows."""
 LARGEST_WITHOUT_KERNELS = LayerShape(hidden=512, intermediate=1536, heads=8, kv_heads=2)
 """A CPU without the kernels computes 2 GFLOP/s: the layers of a model with 8 billion weights would take over a minute."""
 NARROW_LAYERS = (2, 18)
@@ -92,19 +83,25 @@ def measure_speeds(
 ) -> tuple[MeasuredKind, ...]:
     """Measure each kind of weights with layers of the given shape, within about `seconds` in total.
 
-    Every measurement runs at least once per kind, even if that takes longer.
+    Every measurement runs at least once per kind, even if that takes longer. Recurrences take further time.
 
     Raises:
         BadInput: unknown kind.
     """
     if not platform.is_cpu:
         for kind, shape in kinds:  # a GPU compiles kernels in its first runs, which could take all the time
-            _Probe(kind, shape, platform, now).measure(0.0)
+            probe = _Probe(kind, shape, platform, now)
+            probe.with_recurrences(probe.measure(0.0), 0.0)
     end = now() + seconds
     measured: list[MeasuredKind] = []
     for index, (kind, shape) in enumerate(kinds):
         left = (end - now()) / (len(kinds) - index)
-        measured.append(_Probe(kind, shape, platform, now).measure(left))
+        probe = _Probe(kind, shape, platform, now)
+        measured.append(probe.measure(left))
+        if shape.recurrences:
+            begin = now()
+            measured[-1] = probe.with_recurrences(measured[-1], RECURRENCE_SHARE * seconds)
+            end += now() - begin
         mx.clear_cache()
     return tuple(measured)
 
@@ -115,7 +112,7 @@ class _Probe:
     def __init__(self, kind: str, shape: LayerShape, platform: Platform, now: Clock) -> None:
         is_slow = platform.is_cpu and not platform.keeps_weights
         if is_slow and shape.weights > LARGEST_WITHOUT_KERNELS.weights:
-            shape = replace(LARGEST_WITHOUT_KERNELS, vocabulary=shape.vocabulary)
+            shape = replace(LARGEST_WITHOUT_KERNELS, vocabulary=shape.vocabulary, recurrences=shape.recurrences)
         self._kind, self._shape = kind, shape
         self._packing = packing_of(kind)
         self._platform = platform
@@ -140,7 +137,7 @@ class _Probe:
         end = self._now() + seconds
         step_overhead, layer_overhead, graph = self._overheads(0.15 * seconds)
         sampling = self._sampling(0.03 * seconds)
-        flops, whole = self._prefill(0.4 * (end - self._now()), step_overhead, layer_overhead + graph)
+        flops, whole, attention = self._prefill(0.45 * (end - self._now()), step_overhead, layer_overhead + graph)
         decode, stream, cache, row = self._decode(end - self._now(), step_overhead, layer_overhead)
         speed = NodeSpeed(
             stream_bytes_per_second=stream,
@@ -152,14 +149,22 @@ class _Probe:
             row_bytes_per_second=row,
             pass_bytes_per_second=whole,
             graph_seconds=graph,
+            attention_flops_per_second=attention,
         )
         return MeasuredKind(self._kind, speed, decode.spread, decode.count)
+
+    def with_recurrences(self, measured: MeasuredKind, seconds_each: float) -> MeasuredKind:
+        """`measured` with the speeds of the shape's recurrences."""
+        found = tuple(self._recurrence(name, measured.speed, seconds_each) for name in self._shape.recurrences)
+        return replace(measured, speed=replace(measured.speed, recurrences=found))
 
     # --- measurements -----------------------------------------------------------------------------
 
     def _overheads(self, allowed_seconds: float) -> tuple[float, float, float]:
         """Seconds that do not depend on the layers' size: per step, per layer, and per layer of a graph that is built."""
-        short, long = (_stage(self._packing, NARROW, layers, self._dtype, self._platform) for layers in NARROW_LAYERS)
+        short, long = (
+            random_stage(self._packing, NARROW, layers, self._dtype, self._platform) for layers in NARROW_LAYERS
+        )
         few, many = (self._steps(stage, allowed_seconds / 3).median for stage in (short, long))
         layer = max(0.0, many - few) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
         graph = 0.0
@@ -173,10 +178,10 @@ class _Probe:
     ) -> tuple[Times, float, float, float]:
         """Returns the times of a step, and three rates in bytes per second: stream, cache and row."""
         end = self._now() + allowed_seconds
-        one = _stage(self._packing, self._shape, 1, self._dtype, self._platform)
+        one = random_stage(self._packing, self._shape, 1, self._dtype, self._platform)
         working_set = WORKING_SET_BYTES if self._platform.is_cpu else GPU_WORKING_SET_BYTES
         layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
-        stage = _stage(self._packing, self._shape, layers, self._dtype, self._platform)
+        stage = random_stage(self._packing, self._shape, layers, self._dtype, self._platform)
         empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
         step = empty.median
         stage.reset(rows=2)
@@ -191,32 +196,66 @@ class _Probe:
         cache = few * stage.context_bytes / longer if longer > _NOISE_SHARE * full else 0.0
         return empty, stream, cache, layers * stage.layer_bytes / second if second > _NOISE_SHARE * step else 0.0
 
-    def _prefill(self, allowed_seconds: float, step_overhead: float, layer_overhead: float) -> tuple[float, float]:
-        """Returns FLOP/s, and the pass rate in bytes per second (0: too little to measure).
+    def _prefill(
+        self, allowed_seconds: float, step_overhead: float, layer_overhead: float
+    ) -> tuple[float, float, float]:
+        """Returns FLOP/s, the pass rate in bytes per second (0: too little to measure), and the FLOP/s of attention.
 
         On a slow machine the long chunk is shortened until it fits into the allowed time.
         """
-        stage = _stage(self._packing, self._shape, CHUNK_LAYERS, self._dtype, self._platform)
-        begin, tokens = self._now(), SHORT_CHUNK_TOKENS
-        _timed(partial(stage.prefill, tokens), self._timer)  # warm-up
-        seconds = _timed(partial(stage.prefill, tokens), self._timer)
-        # Several runs of each chunk must fit. Doubling the time with the tokens overestimates it. `_timer` does not
-        # count the time that other programs take.
-        while tokens < CHUNK_TOKENS and seconds * 3 * LEAST_CHUNK_RUNS <= allowed_seconds:
-            tokens, seconds = 2 * tokens, 2 * seconds
-        short, long = SHORT_CHUNK_TOKENS, max(tokens, 2 * SHORT_CHUNK_TOKENS)
+        stage = random_stage(self._packing, self._shape, CHUNK_LAYERS, self._dtype, self._platform)
+        begin, short = self._now(), SHORT_CHUNK_TOKENS
+        long = max(self._chunk_tokens(stage.prefill, allowed_seconds), 2 * short)
         overhead = layer_overhead + step_overhead / CHUNK_LAYERS
         few, many = (
             self._layer_seconds(stage, count, share * (allowed_seconds - (self._now() - begin)), overhead)
-            for count, share in ((short, 0.3), (long, 1.0))
+            for count, share in ((short, 0.25), (long, 0.75))
         )
         # Through noise, the long chunk may seem to take hardly longer than the short one.
         grew = max(many - few, _LEAST_SHARE_LEFT * many)
         flops = (self._flops(long) - self._flops(short)) / grew
         before = many - self._flops(long) / flops
-        return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
+        stage.fill_context()
+        later = self._repeat(partial(stage.continue_prefill, short), allowed_seconds - (self._now() - begin)).median
+        longer = later / CHUNK_LAYERS - overhead - few
+        attention = short * CONTEXT_TOKENS * 4 * self._shape.hidden / longer if longer > _NOISE_SHARE * few else flops
+        return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0, attention
 
-    def _layer_seconds(self, stage: _RandomStage, tokens: int, allowed_seconds: float, overhead: float) -> float:
+    def _chunk_tokens(self, prefill: Callable[[int], None], allowed_seconds: float) -> int:
+        """The longest chunk of which several runs fit into the time."""
+        tokens = SHORT_CHUNK_TOKENS
+        _timed(partial(prefill, tokens), self._timer)  # warm-up
+        seconds = _timed(partial(prefill, tokens), self._timer)
+        # Doubling the time with the tokens overestimates it. `_timer` does not count the time that other programs take.
+        while tokens < CHUNK_TOKENS and seconds * 3 * LEAST_CHUNK_RUNS <= allowed_seconds:
+            tokens, seconds = 2 * tokens, 2 * seconds
+        return tokens
+
+    def _recurrence(self, name: str, speed: NodeSpeed, allowed_seconds: float) -> RecurrenceSpeed:
+        """Fits a line through two sizes of state, for decode and for prefill."""
+        (few, *narrow), (many, *usual) = (
+            self._recurrent_layer(name, speed, share * allowed_seconds, is_narrow=is_narrow)
+            for share, is_narrow in ((0.25, True), (0.75, False))
+        )
+        step, token = (max(0.0, wide - thin) / (many - few) for thin, wide in zip(narrow, usual, strict=True))
+        return RecurrenceSpeed(name, max(0.0, narrow[0] - few * step), step, max(0.0, narrow[1] - few * token), token)
+
+    def _recurrent_layer(
+        self, name: str, speed: NodeSpeed, allowed_seconds: float, *, is_narrow: bool
+    ) -> tuple[int, float, float]:
+        """(elements of state, seconds of a decode step, seconds per token of a chunk) of a layer, without its matrices."""
+        stage = recurrent_stage(name, self._packing, RECURRENT_LAYERS, self._dtype, self._platform, is_narrow=is_narrow)
+        once = max(0.0, speed.step_overhead_seconds - RUNNER_GRAPHS * speed.graph_seconds)
+        step = (self._steps(stage, 0.3 * allowed_seconds).median - once) / RECURRENT_LAYERS
+        step = max(0.0, step - stage.layer_bytes / speed.stream_bytes_per_second)
+        stage.keep_layers(1)
+        tokens = self._chunk_tokens(stage.continue_prefill, 0.7 * allowed_seconds)
+        chunk = self._repeat(partial(stage.continue_prefill, tokens), 0.6 * allowed_seconds).median
+        chunk -= once + speed.layer_overhead_seconds + speed.graph_seconds
+        chunk -= many_rows_seconds(speed, stage.layer_bytes, 2 * tokens * stage.layer_weights)
+        return stage.state_elements, step, max(0.0, chunk) / tokens
+
+    def _layer_seconds(self, stage: RandomStage, tokens: int, allowed_seconds: float, overhead: float) -> float:
         layer = self._repeat(partial(stage.prefill, tokens), allowed_seconds).median / CHUNK_LAYERS
         return max(layer - overhead, _LEAST_SHARE_LEFT * layer)
 
@@ -233,7 +272,7 @@ class _Probe:
         inputs = [SampleInput(Sampling(seed=0, temperature=0.0), index=0)]
         return self._repeat(lambda: sample_tokens(logits, inputs), allowed_seconds).median
 
-    def _steps(self, stage: _RandomStage, allowed_seconds: float, least_seconds: float = 0.0) -> Times:
+    def _steps(self, stage: RandomStage, allowed_seconds: float, least_seconds: float = 0.0) -> Times:
         """Times of decode steps. The first two are slower where steps are captured; `repeat` leaves out one."""
         if stage.captured.can_capture(stage.rows):
             stage.decode()
@@ -248,139 +287,3 @@ def _timed(run: Callable[[], object], timer: Clock) -> float:
     before = timer()
     run()
     return timer() - before
-
-
-# --- a stage with random weights ------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class _RandomStage:
-    """A stage of complete layers with random weights."""
-
-    stage: Stage
-    layer_bytes: int
-    shape: LayerShape
-    dtype: mx.Dtype
-    """Type of keys and values."""
-    cache: list[Any]
-    captured: CapturedSteps
-    rows: int = 1
-
-    def decode(self) -> None:
-        """Run one decode step, as `engine.mlx.stepping` does. The context grows by one token."""
-        tokens = mx.zeros((self.rows, 1), mx.int32)
-        if self.captured.run(1, tokens, (), self.cache) is None:
-            self._run(tokens, self.cache)
-
-    def prefill(self, tokens: int) -> None:
-        """Run the first prefill chunk of a prompt."""
-        self._run(mx.zeros((1, tokens), mx.int32), _batch_cache(self.stage))
-
-    def _run(self, tokens: mx.array, cache: list[Any]) -> None:
-        with without_needless_masks(cache, sys.maxsize) if uses_gpu_path() else nullcontext():  # no row is padded
-            outputs = self.stage(tokens, (), cache)
-        mx.eval(outputs, self.stage.state_arrays(cache))
-
-    def reset(self, rows: int) -> None:
-        """Use new caches for `rows` sessions without context."""
-        self.rows, self.cache = rows, _batch_cache(self.stage, rows)
-        self.captured = CapturedSteps(self.stage)
-
-    def keep_layers(self, layers: int) -> None:
-        """From now on run only the first `layers` layers, for one session."""
-        self.stage.release()
-        self.stage = Stage(self.stage.model, 0, layers, self.stage.structure)
-        self.reset(rows=1)
-
-    def fill_context(self) -> None:
-        """Fill the caches of all layers with keys and values of CONTEXT_TOKENS tokens."""
-        # With capacity for more tokens, so that no run has to enlarge the arrays.
-        shape = (1, self.shape.kv_heads, CONTEXT_TOKENS + 256, self.shape.head_width)
-        for entry in self.stage.own_caches(self.cache):
-            keys, values = (mx.zeros(shape, self.dtype) for _ in range(2))
-            entry.state = keys, values, mx.array([CONTEXT_TOKENS]), entry.left_padding, CONTEXT_TOKENS
-        mx.eval(self.stage.state_arrays(self.cache))
-
-    @property
-    def context_bytes(self) -> int:
-        """Size of one layer's cache after `fill_context`."""
-        return 2 * CONTEXT_TOKENS * self.shape.kv_heads * self.shape.head_width * self.dtype.size
-
-
-def _stage(
-    packing: Packing | None, shape: LayerShape, layers: int, dtype: mx.Dtype, platform: Platform
-) -> _RandomStage:
-    model = Model(
-        ModelArgs(
-            model_type="llama",
-            hidden_size=shape.hidden,
-            # One layer more than runs. So the stage is not the last one, and its output is the hidden states, for which
-            # MLX has to evaluate every layer completely.
-            num_hidden_layers=layers + 1,
-            intermediate_size=shape.intermediate,
-            num_attention_heads=shape.heads,
-            num_key_value_heads=shape.kv_heads,
-            head_dim=shape.head_width,
-            rms_norm_eps=1e-5,
-            vocab_size=NARROW.vocabulary,  # only the embedding's first row is read
-        )
-    )
-    if packing is not None and packing.mode in BLOCK_SIZES:
-        # As llama.cpp does it: a row that cannot be divided into large blocks has small ones.
-        linear = {path: module.weight.shape[-1] for path, module in model.named_modules() if type(module) is nn.Linear}
-        fits = {path: width % BLOCK_SIZES[packing.mode][0] == 0 for path, width in linear.items()}
-        use_blocks(model, {path: packing.mode if fits[path] else "q8_0" for path in linear})
-    elif packing is not None:
-        nn.quantize(
-            model,
-            packing.group_size,
-            packing.bits,
-            mode=packing.mode,
-            class_predicate=lambda _path, module: isinstance(module, nn.Linear),
-        )
-    model.set_dtype(dtype)
-    if platform.keeps_weights:
-        compute_in_float32(model)
-    # An embedding of zeros keeps all activations at 0. Random ones can become subnormal in these layers, and Intel's
-    # processors then take twice as long as with a trained model.
-    embedding = model.model.embed_tokens
-    embedding.weight = mx.zeros_like(embedding.weight)
-    mx.eval(embedding.weight)
-    for layer in model.model.layers[:layers]:
-        _fill(layer)
-    stage = Stage(model, 0, layers)
-    layer_bytes = sum(array.nbytes for name, array in parameters_of(model).items() if ".layers.0." in name)
-    cached = mx.float32 if platform.computes_float32 else dtype
-    return _RandomStage(stage, layer_bytes, shape, cached, _batch_cache(stage), CapturedSteps(stage))
-
-
-def _batch_cache(stage: Stage, rows: int = 1) -> list[Any]:
-    """Empty batch caches, as a seat uses them: other stages' layers share those of this one."""
-    single = stage.make_cache()
-    merged = {id(entry): entry.merge([entry] * rows) for entry in single}
-    return [merged[id(entry)] for entry in single]
-
-
-def _fill(module: nn.Module) -> None:
-    """Fill the module's parameters with random numbers that keep sums finite.
-
-    One array per name, shape and type is generated and then copied, because a CPU needs longer to generate 100 MB than
-    to read it twenty times.
-    """
-
-    def filled(path: str, lazy: mx.array) -> mx.array:
-        return _random_array(path.rpartition(".")[2], lazy.shape, lazy.dtype) + 0
-
-    module.update(tree_map_with_path(filled, module.parameters()))
-    mx.eval(module.parameters())
-
-
-@lru_cache(maxsize=16)
-def _random_array(name: str, shape: tuple[int, ...], dtype: mx.Dtype) -> mx.array:
-    if name == "weight" and dtype == mx.uint32:
-        return mx.random.randint(0, 2**31 - 1, shape, dtype=dtype)
-    if dtype == mx.uint8:  # scales of the mx and nv modes are 8-bit floats, blocks have 16-bit ones: moderate values
-        return mx.full(shape, 0x30, dtype)
-    if name == "weight" and len(shape) > 1:
-        return mx.random.normal(shape, dtype=dtype) * 0.02
-    return mx.full(shape, {"scales": 0.01, "biases": -0.07}.get(name, 1.0), dtype)

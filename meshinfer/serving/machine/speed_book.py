@@ -4,6 +4,7 @@ Measurements belong to a *fingerprint*: machine, engine versions and power sourc
 so that neither unplugging a laptop nor a restart repeats them. A kind of weights is due
 
 - when it is wanted and has no number under the present fingerprint;
+- when a recurrence is wanted with it that has no number;
 - when its number is unsteady (a busy machine): every ten minutes, a few times after each start; the best one is kept;
 - when real runs have contradicted its number;
 - after a failed probe, with a growing back-off.
@@ -44,17 +45,23 @@ def wanted_kinds(
     """Kinds that this node should measure, most important first, each with the layer shape to measure it with.
 
     First the kinds of this node's models, in the shape of the largest one. Then those that other nodes have published:
-    a plan compares nodes by the same kind, and a model's files may be fetched from there.
+    a plan compares nodes by the same kind, and a model's files may be fetched from there. A kind has the
+    recurrences of all these.
     """
     wanted: dict[str, LayerShape] = {}
-    for card in sorted(held, key=lambda card: (-card.weight_bytes(0, card.layer_count, False), card.model_id)):
-        for kind in (card.weight_kind, card.head_kind):
-            if is_kind(kind):
-                wanted.setdefault(engine_kind(kind, arithmetic), LayerShape.of(card))
-    published = sorted({speed.kind for card in others for speed in card.speeds})
-    for kind in [*published, *([] if wanted or published else [USUAL_KIND])]:
+
+    def want(kind: str, shape: LayerShape, recurrences: Iterable[str] = ()) -> None:
         if is_kind(kind):
-            wanted.setdefault(engine_kind(kind, arithmetic), LayerShape())
+            own = engine_kind(kind, arithmetic)
+            wanted[own] = wanted.get(own, replace(shape, recurrences=())).with_recurrences(recurrences)
+
+    for card in sorted(held, key=lambda card: (-card.weight_bytes(0, card.layer_count, False), card.model_id)):
+        shape = LayerShape.of(card)
+        want(card.weight_kind, shape, shape.recurrences)
+        want(card.head_kind, shape)
+    published = {(each.kind, _recurrences(each.speed)) for card in others for each in card.speeds}
+    for kind, recurrences in sorted(published) or ([] if wanted else [(USUAL_KIND, ())]):
+        want(kind, LayerShape(), recurrences)
     return dict(list(wanted.items())[:KINDS_LIMIT])
 
 
@@ -88,6 +95,8 @@ class _Tries:
 
     count: int = 0
     not_before: float = 0.0
+    recurrences: tuple[str, ...] = ()
+    """Those that the latest probe was asked for. An engine may not know them."""
 
 
 @dataclass(slots=True)
@@ -150,26 +159,34 @@ class SpeedBook:
         """Kinds to measure now; none if all are known or if it is too early to try again."""
         if now < self._failed_until:
             return {}
-        return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, now)}
+        return {kind: shape for kind, shape in wanted.items() if self._is_due(kind, shape, now)}
 
-    def _is_due(self, kind: str, now: float) -> bool:
+    def _is_due(self, kind: str, shape: LayerShape, now: float) -> bool:
         if (known := self.by_kind.get(kind)) is None or kind in self._doubted:
             return True
         tries = self._tries.setdefault(kind, _Tries(not_before=now + UNSTEADY_AGAIN_SECONDS))
+        if not set(shape.recurrences) <= {*_recurrences(known.speed), *tries.recurrences}:
+            return True
         return known.spread > UNSTEADY_SPREAD and tries.count < UNSTEADY_TRIES and now >= tries.not_before
 
-    def measured(self, report: SpeedReport, now: float) -> tuple[str, ...]:
-        """Record a report; returns the kinds whose numbers have changed."""
+    def measured(
+        self, report: SpeedReport, now: float, asked: Mapping[str, LayerShape] | None = None
+    ) -> tuple[str, ...]:
+        """Record the report of a probe that was `asked` for these kinds; returns the kinds whose numbers have changed."""
         self._failures, self._failed_until = 0, 0.0
         kinds, changed = self.by_kind, list[str]()
         for new in report.kinds:
             tries = self._tries.setdefault(new.kind, _Tries())
             tries.count, tries.not_before = tries.count + 1, now + UNSTEADY_AGAIN_SECONDS
-            if (old := kinds.get(new.kind)) is None or new.kind in self._doubted or _quality(new) > _quality(old):
+            tries.recurrences = (asked or {}).get(new.kind, LayerShape()).recurrences
+            old = kinds.get(new.kind, new)
+            is_better = old is new or new.kind in self._doubted or _quality(new) > _quality(old)
+            merged = _with_recurrences_of(new, old) if is_better else _with_recurrences_of(old, new)
+            if is_better or merged != old:
                 self._doubted.discard(new.kind)
                 # The newest comes last; if there are too many, the oldest are dropped.
                 kinds.pop(new.kind, None)
-                kinds[new.kind] = new
+                kinds[new.kind] = merged
                 changed.append(new.kind)
         present, memory = self.present, report.memory
         kept = KeptSpeeds(
@@ -194,6 +211,17 @@ class SpeedBook:
     def speeds(self, applied: Callable[[str, NodeSpeed], NodeSpeed]) -> tuple[KindSpeed, ...]:
         """The speeds for the node's card, sorted by kind; `applied` corrects a number by what real runs measured."""
         return tuple(KindSpeed(kind, applied(kind, measured.speed)) for kind, measured in sorted(self.by_kind.items()))
+
+
+def _recurrences(speed: NodeSpeed) -> tuple[str, ...]:
+    return tuple(each.name for each in speed.recurrences)
+
+
+def _with_recurrences_of(measured: MeasuredKind, other: MeasuredKind) -> MeasuredKind:
+    """`measured` with the recurrences that only `other` has."""
+    speed = measured.speed
+    further = tuple(each for each in other.speed.recurrences if not speed.recurrence(each.name))
+    return replace(measured, speed=replace(speed, recurrences=speed.recurrences + further))
 
 
 def _quality(measured: MeasuredKind) -> tuple[float, float]:

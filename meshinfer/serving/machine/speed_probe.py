@@ -28,8 +28,8 @@ from meshinfer.base.units import MIB
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.cost import LayerWork, StageSpeed, decode_time
-from meshinfer.planning.measured import assumed_speed, node_rates
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.measured import assumed_speed, node_rates, with_recurrences
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
 from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, wanted_kinds
@@ -142,7 +142,7 @@ class SpeedProbe:
         if report is None:
             log.debug("a probe of %s was cancelled because a runner starts", ", ".join(due))
             return
-        for kind in book.measured(report, trio.current_time()):
+        for kind in book.measured(report, trio.current_time(), due):
             self._calibration.forget(kind)
             self._throttling.forget()
             self._published.pop(kind, None)
@@ -224,9 +224,11 @@ class SpeedProbe:
         layers, head = (known.get(engine_kind(kind, arithmetic)) for kind in (card.weight_kind, card.head_kind))
         if layers is None:
             return 0.0
-        seat = placement.seats[seat_index]
+        seat, speed = placement.seats[seat_index], layers.speed
+        if self._ports.own_card is not None:  # as a planner completes it, or the factor would count that a second time
+            speed, _ = with_recurrences(speed, [each.speed for each in known.values()], self._ports.own_card(), card)
         return step_seconds(
-            card, seat.start, seat.end, layers.speed, (head or layers).speed, arithmetic, heartbeat.cache_bytes
+            card, seat.start, seat.end, speed, (head or layers).speed, arithmetic, heartbeat.cache_bytes
         )
 
     # --- publishing -----------------------------------------------------------------------------
@@ -285,6 +287,7 @@ def step_seconds(
 
 def context_held(layers: Sequence[LayerWork], cache_bytes: int) -> float:
     """Tokens of one session's context, from the size of its KV cache in `layers`; a full sliding window stays as it is."""
+    layers = [layer for layer in layers if not layer.shares_cache]
     least = min((layer.cache_bytes_per_token for layer in layers if layer.cache_bytes_per_token), default=0.0)
     if not least:
         return 0.0
@@ -346,7 +349,8 @@ def node_probe(
         found: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
         for key, heartbeat in seats.runners.heartbeats().items():
             if (placement := placements.get(held.get(key, PlacementId("")))) is not None:
-                found[key] = heartbeat, placement, _card_of(store, parts, placement.model_id)
+                model = _card_of(store, parts, placement.model_id)
+                found[key] = heartbeat, placement, model and with_kv_format(model, placement.kv_format)
         return found
 
     return SpeedProbe(

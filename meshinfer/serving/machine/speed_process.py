@@ -26,7 +26,7 @@ MEASURING_SECONDS = 5.0
 """Measuring time of one probe, for all kinds together. Raising it gives steadier numbers and a warmer laptop."""
 ANSWER_SECONDS = 60.0
 """Time limit for a probe's process to start, wait for an idle machine and measure: 7 to 12 s, several times that under load."""
-ENGINE_REVISION = 5
+ENGINE_REVISION = 6
 """Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again."""
 ENGINE_VARIABLES = (
     "MESHINFER_KERNELS",

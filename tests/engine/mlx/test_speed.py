@@ -7,7 +7,7 @@ import math
 import os
 import subprocess
 import sys
-from dataclasses import astuple
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,9 +22,11 @@ from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import parameters_of
 from meshinfer.engine.mlx.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
 from meshinfer.engine.mlx.platform import Platform, prepare_process, uses_gpu_path
-from meshinfer.engine.mlx.speed import CHUNK_LAYERS, _RandomStage, _stage, measure_speeds
+from meshinfer.engine.mlx.random_stage import CONTEXT_TOKENS, RandomStage, random_stage, recurrent_stage
+from meshinfer.engine.mlx.speed import CHUNK_LAYERS, measure_speeds
+from meshinfer.models.renewal import is_outdated
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.speed import is_plausible
+from meshinfer.topology.speed import RECURRENCES, is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of
 from tests.engine.mlx.tiny_models import write_model
 
@@ -38,7 +40,7 @@ def test_every_kind_gives_valid_rates(kind: str) -> None:
     (measured,) = measure_speeds([(kind, SMALL)], prepare_process(), seconds=0.0)
     assert measured.kind == kind
     assert measured.samples == 1
-    numbers = astuple(measured.speed)
+    numbers = measured.speed.numbers
     assert all(math.isfinite(number) and number >= 0 for number in numbers)
     assert measured.speed.stream_bytes_per_second > 0
     assert measured.speed.flops_per_second > 0
@@ -47,7 +49,8 @@ def test_every_kind_gives_valid_rates(kind: str) -> None:
 @pytest.mark.parametrize("is_gpu", [False, True])
 def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The GPU makes each step wait for 0.3 ms, and compiles for longer than the probe may take."""
-    stream, row, cache, flops, unpack = 8e9, 12e9, 5e9, 6e10, 2e9
+    stream, row, cache, flops, unpack, attention = 8e9, 12e9, 5e9, 6e10, 2e9, 3e10
+    layer, step_element, token, token_element = 4e-5, 1e-9, 1e-4, 7e-9
     clock = SimpleNamespace(seconds=0.0, compiling=12.0 * is_gpu)
     platform = Platform(False, "GPU", GIB, "") if is_gpu else prepare_process()
 
@@ -55,22 +58,40 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
         clock.seconds += 0.0003 * is_gpu + clock.compiling
         clock.compiling = 0.0
 
-    def decode(stage: _RandomStage) -> None:
+    def is_recurrent(stage: RandomStage) -> bool:
+        return stage.stage.model.model_type != "llama"
+
+    def decode(stage: RandomStage) -> None:
         wait()
         own = stage.stage.own_caches(stage.cache)
-        if stage.shape == SMALL:  # narrow layers take no time, so there are no overheads
+        if is_recurrent(stage):
+            state = stage.state_elements * step_element
+            clock.seconds += len(own) * (stage.layer_bytes / stream + layer + state)
+        elif stage.shape.hidden == SMALL.hidden:  # narrow layers take no time, so there are no overheads
             weights = stage.layer_bytes * (1 / stream + (stage.rows - 1) / row)
             clock.seconds += len(own) * (weights + (0 if own[0].empty() else stage.context_bytes / cache))
 
-    def prefill(stage: _RandomStage, tokens: int) -> None:
+    def prefill(stage: RandomStage, tokens: int) -> None:
         wait()
         work = 2 * tokens * (SMALL.weights + SMALL.hidden * tokens)
         clock.seconds += CHUNK_LAYERS * (stage.layer_bytes / unpack + work / flops)
 
-    monkeypatch.setattr(_RandomStage, "decode", decode)
-    monkeypatch.setattr(_RandomStage, "prefill", prefill)
+    def continue_prefill(stage: RandomStage, tokens: int) -> None:
+        if is_recurrent(stage):
+            wait()
+            matrices = stage.layer_bytes / unpack + 2 * tokens * stage.layer_weights / flops
+            clock.seconds += matrices + tokens * (token + stage.state_elements * token_element)
+        else:
+            prefill(stage, tokens)
+            clock.seconds += CHUNK_LAYERS * tokens * CONTEXT_TOKENS * 4 * SMALL.hidden / attention
+
+    monkeypatch.setattr(RandomStage, "state_elements", property(lambda stage: stage.layer_weights // 4))
+    monkeypatch.setattr(RandomStage, "continue_prefill", continue_prefill)
+    monkeypatch.setattr(RandomStage, "decode", decode)
+    monkeypatch.setattr(RandomStage, "prefill", prefill)
     monkeypatch.setattr(Platform, "timer", lambda _: clock.seconds)
-    (measured,) = measure_speeds([("q4g32", SMALL)], platform, seconds=5.0, now=lambda: clock.seconds)
+    shape = SMALL.with_recurrences(["delta"])
+    (measured,) = measure_speeds([("q4g32", shape)], platform, seconds=5.0, now=lambda: clock.seconds)
     assert measured.samples > 1
     speed = measured.speed
     assert speed.stream_bytes_per_second == pytest.approx(stream)
@@ -78,19 +99,58 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
     assert speed.cache_bytes_per_second == pytest.approx(cache)
     assert speed.flops_per_second == pytest.approx(flops)
     assert speed.pass_bytes_per_second == pytest.approx(unpack)
+    assert speed.attention_flops_per_second == pytest.approx(attention)
+    (delta,) = speed.recurrences
+    assert delta.times == pytest.approx((layer, step_element, token, token_element))
+
+
+@pytest.mark.parametrize(("name", "kind"), list(zip(RECURRENCES, ("q4_k", "q4g128", "bfloat16", "mxfp4"), strict=True)))
+def test_recurrences_are_measured_with_finite_numbers_and_captured_steps(name: str, kind: str) -> None:
+    platform = prepare_process()
+    dtype = mx.float32 if platform.computes_float32 and not platform.keeps_weights else mx.bfloat16
+    stages = [recurrent_stage(name, packing_of(kind), 1, dtype, platform, is_narrow=each) for each in (True, False)]
+    for stage in stages:
+        stage.continue_prefill(4)
+        stage.decode()
+        assert all(mx.isfinite(state).all().item() for state in stage.stage.state_arrays(stage.cache))
+        if has_captures() and not uses_gpu_path():
+            assert stage.captured.run(1, mx.array([[0]]), (), stage.cache) is not None
+    assert stages[1].state_elements >= 4 * stages[0].state_elements > 0
+
+
+@pytest.mark.parametrize(
+    ("model", "recurrences"),
+    [("qwen3_next", ("delta",)), ("nemotron_h", ("ssm",)), ("lfm2", ("conv",)), ("rwkv7", ("scan",)), ("gpt_oss", ())],
+)
+def test_a_probe_is_asked_for_the_recurrences_of_a_model(tmp_path: Path, model: str, recurrences: tuple[str]) -> None:
+    write_model(tmp_path, model, mx.float32)
+    card = describe_model(tmp_path, ModelId("t/model"))
+    assert LayerShape.parse(str(LayerShape.of(card))).recurrences == recurrences
+    assert not is_outdated(card)
+    assert is_outdated(replace(card, revision=0)) == bool(recurrences)
+
+
+def test_card_names_the_cache_that_a_layer_shares(tmp_path: Path) -> None:
+    write_model(tmp_path, "gemma4_text", mx.float32)
+    card = describe_model(tmp_path, ModelId("t/model"))
+    for owner, sharer in zip(card.layers[4:6], card.layers[6:], strict=True):
+        assert (sharer.kv_elements_per_token, sharer.shared_kv_elements_per_token) == (0, owner.kv_elements_per_token)
+        assert sharer.kv_tokens_limit == owner.kv_tokens_limit
+        assert sharer.attention_flops_per_pair == owner.attention_flops_per_pair > 0
+    assert is_outdated(replace(card, revision=0))
 
 
 @pytest.mark.skipif(not has_captures() or uses_gpu_path(), reason="needs the CPU kernels and the CPU path")
 @pytest.mark.parametrize("kind", ["bfloat16", "q4g64", "q4_k"])
 def test_measured_steps_are_captured_as_in_a_seat(kind: str) -> None:
-    stage = _stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
+    stage = random_stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
     stage.decode()
     assert stage.captured.run(1, mx.array([[0]]), (), stage.cache) is not None
 
 
 @pytest.mark.parametrize("kind", ["q4g64", "q4_1", "mxfp4_gguf"])
 def test_measured_layers_compute_no_subnormal_numbers(kind: str) -> None:
-    stage = _stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
+    stage = random_stage(packing_of(kind), SMALL, 2, mx.bfloat16, prepare_process())
     (hidden,) = stage.stage(mx.zeros((1, 20), mx.int32), (), stage.cache)
     assert not hidden.any().item()
 
@@ -101,7 +161,7 @@ def test_time_is_shared_among_kinds() -> None:
     kinds = [(kind, SMALL) for kind in ("float32", "q4g64")]
     measured = measure_speeds(kinds, prepare_process(), seconds=5.0, now=lambda: float(next(looks)))
     assert [one.kind for one in measured] == ["float32", "q4g64"]
-    assert next(looks) < 80
+    assert next(looks) < 100
 
 
 def test_unknown_kind_is_refused() -> None:
@@ -213,7 +273,7 @@ def test_real_model_has_four_bit_layers_and_an_eight_bit_lm_head(smollm2: Path) 
 
 def test_random_layers_have_the_size_of_real_ones(smollm2: Path) -> None:
     card = describe_model(smollm2, ModelId("smollm2"))
-    stage = _stage(packing_of(card.weight_kind), LayerShape.of(card), 1, mx.float32, prepare_process())
+    stage = random_stage(packing_of(card.weight_kind), LayerShape.of(card), 1, mx.float32, prepare_process())
     assert stage.layer_bytes == card.layers[0].weights.resident(arithmetic=True)
     assert parameters_of(stage.stage.model)
 

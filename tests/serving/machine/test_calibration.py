@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import astuple
 
 import msgspec
 import pytest
@@ -52,7 +51,7 @@ def test_a_corrected_speed_is_always_valid(observed: list[tuple[float, float, in
     """It can be published: positive, finite, and within the bounds of a node card."""
     applied = after(*observed).applied(KIND, speed)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(applied), type=NodeSpeed) == applied
-    assert all(math.isfinite(number) for number in astuple(applied))
+    assert all(math.isfinite(number) for number in applied.numbers)
 
 
 @given(st.floats(1 / GREATEST_FACTOR, GREATEST_FACTOR), st.lists(st.integers(1, 500), min_size=1, max_size=20))
