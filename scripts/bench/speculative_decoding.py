@@ -1,10 +1,14 @@
 """What speculative decoding gains on a slow link: real runners, with a proxy between them that delays everything.
 
     python -m scripts.bench.speculative_decoding [--delay 0.05] [--rounds 3]
+    python -m scripts.bench.speculative_decoding --model hybrid [--stages 1]
     python -m scripts.bench.speculative_decoding --model openai-community/gpt2 --draft distilbert/distilgpt2 --only own
 
-The runners are two stages with one thread each. A grammar forces their output to be a text of this repository, so the result
+The runners have one thread each. A grammar forces their output to be a text of this repository, so the result
 does not depend on how well a small model copies. With a draft model there is also *own*, a text that the model writes itself.
+In the *worst case*, prompt lookup drafts as often as it can and is always wrong. `hybrid` is a Qwen 3.5 with recurrent states, which
+every rejection rolls back.
+
 Rounds with and without speculation alternate; the table shows medians and the range. Its last column is computed, for the whole
 text and not only its beginning: the tokens that one step yields with prompt lookup. An idle machine is assumed.
 """
@@ -23,7 +27,8 @@ from tokenizers import Tokenizer
 
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import GrammarReady, Sampling, UseGrammar
-from scripts.bench import assets
+from meshinfer.wire.runner_control import StepsInFlight
+from scripts.bench import assets, linear_attention
 from scripts.bench.micro_batches import Pipeline, Setup, TimedOrigin, session
 from scripts.bench.tables import header, row, spread
 
@@ -43,11 +48,14 @@ def texts() -> dict[str, tuple[str, str]]:
     """The prompt and the output of each row."""
     source = code("pipeline/scheduler.py")
     edited = re.sub(r"\bsession\b", "request", source, count=12).replace("number", "index", 6)
+    words = list(dict.fromkeys(re.findall(r"\b[a-z]{4,6}\b", prose("mesh.md"))))
+    traps = [f" one two three four five {word}" for word in words[:200]]
     return {
         "own": (prose("failures.md"), ""),
         "new prose": (prose("failures.md"), prose("mesh.md")),
         "new code": (source, code("cli/status.py")),
         "the prompt's code with a few edits": (source, edited),
+        "worst case": ("".join(traps[:10]), "".join(traps[10:])),
     }
 
 
@@ -83,6 +91,7 @@ def rate(origin: TimedOrigin, prompt: Sequence[int], text: str, tokens: int, see
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--delay", type=float, default=0.05, help="seconds from one runner to another")
+    parser.add_argument("--stages", type=int, choices=(1, 2), default=2)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tokens", type=int, default=32)
     parser.add_argument("--model", default=assets.SMALL)
@@ -90,16 +99,17 @@ def main() -> None:
     parser.add_argument("--only", default="", help="texts whose names contain this")
     options = parser.parse_args()
     os.environ["MESHINFER_THREADS"] = "1"
-    directory = assets.pulled(options.model)
+    directory = linear_attention.stored_model()[0] if options.model == "hybrid" else assets.pulled(options.model)
     config: Any = json.loads((directory / "config.json").read_text(encoding="utf-8"))
-    layers = config.get("num_hidden_layers") or config["n_layer"]
+    layers = config.get("text_config", config).get("num_hidden_layers") or config["n_layer"]
     tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
-    setup = Setup((layers // 2,), delay_seconds=options.delay, has_cores=False)
+    in_flight = StepsInFlight(options.stages, options.stages, rolls_back=True)
+    setup = Setup((layers // 2,) * (options.stages - 1), in_flight, options.delay, has_cores=False)
     pipeline = Pipeline(directory, setup, 1, layers, str(assets.pulled(options.draft)) if options.draft else "")
     origin = cast("TimedOrigin", pipeline.origin())
-    title = "SmolLM2-135M" if options.model == assets.SMALL else options.model
-    link = f"{title}, two stages, {1000 * options.delay:g} ms each way"
-    header(link, "plain, tokens/s", "speculative, tokens/s", "speedup", "tokens per step")
+    title = {assets.SMALL: "SmolLM2-135M", "hybrid": "12 layers of Qwen3.5-2B"}.get(options.model, options.model)
+    link = f"two stages, {1000 * options.delay:g} ms each way" if options.stages == 2 else "one stage"
+    header(f"{title}, {link}", "plain, tokens/s", "speculative, tokens/s", "speedup", "tokens per step")
     try:
         for name, (before, text) in texts().items():
             if options.only not in name or (name == "own" and not options.draft):
