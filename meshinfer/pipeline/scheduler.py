@@ -120,6 +120,8 @@ class FirstStage:
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = stepper.can_speculate and all_can_drop
+        if stepper.draft and not speculates:
+            log.warning("the draft model is not used: some stage cannot drop rejected draft tokens; update all nodes")
         self._drafting = Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and speculates else None
         self._batches = MicroBatches(
             self._in_flight.micro_batches,

@@ -13,11 +13,12 @@ from dataclasses import replace
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import Drafter, SampleInput
 from meshinfer.pipeline.draft_length import MOST_DRAFTED, DraftLength
+from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS
 from meshinfer.wire.records import OpenSession
 
 READ_TOKENS = 16
 """Least number of tokens that it prefills at once, if there are as many."""
-MOST_READ_TOKENS = 256
+MOST_READ_TOKENS = DRAFT_CHUNK_TOKENS
 """Memory for longer prefill steps is not reserved for it."""
 READ_SECONDS = 0.05
 """It prefills as many tokens at once as take about this time. More would take less time each, but an answer that arrives

@@ -26,6 +26,9 @@ from meshinfer.topology.placement import Placement
 PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
 
+DRAFT_CHUNK_TOKENS = 256
+"""The most tokens that a draft model prefills at once. Its sliding windows hold that many more."""
+
 PROMPTS_AT_ONCE = 4
 """The oldest prompts that the first stage prefills concurrently, beside the shortest one. Each further prompt delays the first
 tokens of the others."""
@@ -91,14 +94,15 @@ def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithme
 
     Its activations need no further memory, because it never runs during a step of the model. Every rank of a tensor group
     is counted with it, though only the first one has it. It stops drafting when a session outgrows `context_tokens`.
+    While it drafts, it keeps a copy of its recurrent states and sliding windows.
     """
     if (draft := card.draft) is None:
         return 0, 0
     tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
-    return (
-        draft.weight_bytes(0, draft.layer_count, arithmetic),
-        draft.cache_bytes(0, draft.layer_count, tokens, 1, arithmetic),
-    )
+    layers = draft.layer_count
+    cache = cache_bytes(draft, 0, layers, tokens, 1, arithmetic, DRAFT_CHUNK_TOKENS)  # with the copy of the states
+    saved_windows = snapshot_bytes(draft, 0, layers, tokens, arithmetic) - draft.state_bytes(0, layers)
+    return draft.weight_bytes(0, layers, arithmetic), cache + saved_windows
 
 
 def cache_bytes(

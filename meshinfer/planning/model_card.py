@@ -128,6 +128,8 @@ class ModelCard:
     """Its code has cache classes of its own, which know no KV formats."""
     kv_format: KvFormat = "f32"
     """The format in which its KV cache is counted (`with_kv_format`). The default in stored cards."""
+    can_speculate: bool = True
+    """Whether its caches can drop rejected draft tokens."""
 
     def runs_with(self, extras: Collection[str]) -> bool:
         """Whether a node with these extras can run the model."""
@@ -215,10 +217,10 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     if draft.digest == card.digest:
         raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
     for each in (card, draft):
-        if any(layer.kv_tokens_limit or layer.state_elements for layer in each.layers):
+        if not each.can_speculate:
             raise BadInput(
-                f"{draft.model_id} cannot be the draft model of {card.model_id}: rejected draft tokens must be removed from the "
-                f"KV cache, and that of {each.model_id} cannot be truncated",
-                expected="two models without sliding windows and recurrent layers",
+                f"{draft.model_id} cannot be the draft model of {card.model_id}: "
+                f"the KV cache of {each.model_id} cannot drop rejected draft tokens",
+                do="load the model without a draft model",
             )
     return replace(card, draft=draft)

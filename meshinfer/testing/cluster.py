@@ -170,6 +170,7 @@ class Cluster:
             addresses=transport.addresses(),
             runner_overhead_bytes=self._overhead_bytes,
             encodes_activations=True,
+            rolls_back=True,
             tensor_groups=True,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),

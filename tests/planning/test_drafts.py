@@ -9,7 +9,7 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
+from meshinfer.planning.memory import DRAFT_CHUNK_TOKENS, PREFILL_CHUNK_TOKENS, RangeNeeds, draft_bytes, seat_memory
 from meshinfer.planning.model_card import draft_of, with_draft
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
@@ -44,6 +44,13 @@ def test_first_stage_is_counted_with_the_draft_model():
         assert counted.need(seat.start, seat.end) == needs[0]
 
 
+def test_a_hybrid_draft_model_is_counted_with_a_copy_of_its_state_and_window():
+    state = replace(SMALL.layers[0], kv_elements_per_token=0, state_elements=1000)
+    hybrid = replace(SMALL, layers=(state, replace(SMALL.layers[1], kv_tokens_limit=128)), max_context_tokens=4096)
+    _, cache = draft_bytes(with_draft(replace(LARGE, layers=hybrid.layers), hybrid), 4096, False)
+    assert cache == 2 * 1000 * 4 + (2 * 128 + DRAFT_CHUNK_TOKENS) * 64 * 2
+
+
 def test_a_node_may_have_no_room_for_the_draft_model():
     nodes = mesh(162)
     assert plan(nodes, LARGE, WORKLOAD, Constraints()).plans
@@ -51,9 +58,9 @@ def test_a_node_may_have_no_room_for_the_draft_model():
 
 
 def test_models_that_cannot_drop_guesses_have_no_draft():
-    window = replace(LARGE, layers=(*LARGE.layers[1:], replace(LARGE.layers[0], kv_tokens_limit=512)))
-    with pytest.raises(BadInput, match="cannot be truncated"):
-        with_draft(window, SMALL)
+    for pair in ((replace(LARGE, can_speculate=False), SMALL), (LARGE, replace(SMALL, can_speculate=False))):
+        with pytest.raises(BadInput, match="cannot drop rejected draft tokens"):
+            with_draft(*pair)
     with pytest.raises(BadInput, match="its own draft"):
         with_draft(LARGE, LARGE)
     assert (draft_of(LARGE), draft_of(with_draft(LARGE, SMALL))) == ("", "phantom/small")

@@ -36,6 +36,7 @@ from meshinfer.engine.mlx.gguf.layers import BLOCKS, BlockLayer
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.kv_format import knows_formats
 from meshinfer.engine.mlx.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
+from meshinfer.engine.mlx.recurrences import Recurrences
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
@@ -129,6 +130,7 @@ def describe_with_uses(
         tensor_degrees=tensor_degrees(model, text),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         has_own_caches=not all(map(knows_formats, make_prompt_cache(model))),
+        can_speculate=Recurrences.probe(model) is not None,
         revision=CARD_REVISION,
         extra=needed_extra(config),
     )

@@ -21,7 +21,7 @@ from mlx_lm.models.cache import KVCache
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import SampleInput, needs_history
-from meshinfer.engine.mlx.kv_cache import can_roll_back, parts_of
+from meshinfer.engine.mlx.kv_cache import parts_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
@@ -50,7 +50,7 @@ class DraftModel:
         self._saved: list[tuple[Any, dict[str, Any]]] = []
         """Each cache that cannot be truncated, with its attributes after `_saved_length` tokens."""
         self._saved_length = 0
-        self.can_speculate = can_roll_back(self._caches)
+        self.can_speculate = self._stage.recurrences is not None
         """Whether its KV cache can drop rejected draft tokens."""
 
     def set_limit(self, tokens: int) -> None:

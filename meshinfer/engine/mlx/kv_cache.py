@@ -499,11 +499,6 @@ def is_truncatable(cache: Cache) -> bool:
     return all(type(own) in _TRIMMABLE for own in cache)
 
 
-def can_roll_back(cache: Cache) -> bool:
-    """Whether all caches are of the kinds that speculative decoding knows."""
-    return all(type(part) in (*_PLAIN, caches.ArraysCache) for own in cache for part in parts_of(own))
-
-
 def _drop_keys(cache: Any, count: int) -> None:
     """Drop the keys and values of the last `count` tokens. A sliding window must have got them in a step of several."""
     for part in parts_of(cache):

@@ -20,7 +20,7 @@ from typing import Any
 import mlx.core as mx
 from mlx import nn
 from mlx.utils import tree_map
-from mlx_lm.models.cache import ArraysCache, CacheList, make_prompt_cache
+from mlx_lm.models.cache import ArraysCache, CacheList, KVCache, RotatingKVCache, make_prompt_cache
 
 from meshinfer.engine.mlx.structure import KNOWN_CACHES, layers_of
 
@@ -28,6 +28,10 @@ _Hook = Callable[..., Any]
 """Takes the place of a module's `__call__`. It gets the original one before the module and its arguments."""
 
 _PROBED_TOKENS = 3
+_KNOWN_KINDS = frozenset({KVCache, RotatingKVCache, ArraysCache})
+"""Caches that can be rolled back. A subclass may have further state."""
+_NOT_SPECULATED = frozenset({"mlx_lm.models.plamo3"})
+"""Models whose window is one token wider in a step of several tokens, so that draft tokens would change answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +55,13 @@ class Recurrences:
 
     @staticmethod
     def probe(model: nn.Module) -> Recurrences | None:
-        """Find the mixers in a lazy forward pass. None if replaying them does not write every recurrent state."""
+        """Find the mixers in a lazy forward pass. None if the model cannot decode speculatively.
+
+        That is so for unknown kinds of caches, and if replaying the mixers does not write every recurrent state.
+        """
         cache = make_prompt_cache(model)
+        if type(model).__module__ in _NOT_SPECULATED or not {type(part) for part in _parts(cache)} <= _KNOWN_KINDS:
+            return None
         if not (states := _states(cache)):
             return Recurrences(())
         children = [one for layer in layers_of(model) for one in layer.values() if isinstance(one, nn.Module)]
@@ -165,9 +174,12 @@ def _held(value: Any) -> Any:
     return tree_map(handle, value)
 
 
+def _parts(cache: Iterable[Any]) -> list[Any]:
+    return [part for own in cache for part in (own.caches if type(own) is CacheList else (own,))]
+
+
 def _states(cache: Iterable[Any]) -> list[Any]:
-    parts = (part for own in cache for part in (own.caches if isinstance(own, CacheList) else (own,)))
-    return [part for part in parts if isinstance(part, ArraysCache)]
+    return [part for part in _parts(cache) if isinstance(part, ArraysCache)]
 
 
 def _shapes(states: Sequence[Any]) -> list[list[Any]]:

@@ -31,7 +31,7 @@ from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
-from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, can_roll_back, cut_entry, is_truncatable
+from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry, is_truncatable
 from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
@@ -54,8 +54,6 @@ from meshinfer.wire.steps import StepControl
 
 _STEPS_PER_CLEARING = 512
 """Decode steps between two releases of MLX's freed buffers, as in mlx-lm. Each release costs new allocations afterwards."""
-_NOT_SPECULATED = frozenset({"plamo3"})
-"""Models of mlx-lm whose window is one token wider in a step of several tokens, so that draft tokens would change answers."""
 
 
 class Stepper(PipelineStage):
@@ -68,8 +66,7 @@ class Stepper(PipelineStage):
         self.leads, self.is_rank = seat.leads, seat.group is not None
         self.needs_snapshots = any(map(needs_snapshots, stage.make_cache()))
         self.can_batch = stage.structure.batches
-        can_replay = stage.recurrences is not None and seat.model_type not in _NOT_SPECULATED
-        self.can_speculate = can_replay and can_roll_back(stage.make_cache())
+        self.can_speculate = stage.recurrences is not None
         self.is_truncatable = is_truncatable(stage.make_cache())
         carried = stage.structure.carried_arrays
         self.inputs = carried[stage.start]

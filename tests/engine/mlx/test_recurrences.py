@@ -8,6 +8,8 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId
+from meshinfer.engine.mlx.describe import describe_model
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.wire.steps import CacheOperation, StepControl
@@ -55,6 +57,12 @@ def test_a_tensor_group_rolls_back_without_an_all_reduce(tmp_path: Path):
         return was_exact
 
     assert on_all_ranks(2, work) == [True, True]
+
+
+@pytest.mark.parametrize(("name", "expected"), [("lfm2", True), ("baichuan_m1", False)])
+def test_the_card_says_whether_a_model_can_speculate(tmp_path: Path, name: str, expected: bool):
+    write_weights(tmp_path, name)
+    assert describe_model(tmp_path, ModelId("tests/tiny")).can_speculate == expected
 
 
 @pytest.mark.slow
