@@ -122,6 +122,9 @@ class Settings:
     activations: Literal["exact", "auto"] = "exact"
     """Precision of activations between nodes, for models that requests load. `auto`: less precision over slow links, which
     can change tokens."""
+    kv_cache: Literal["auto", "f32", "f16", "q8"] = field(default="auto", kw_only=True)
+    """Format of the KV cache of models that this node loads. `auto`: f16, or q8 if the model or the context does not fit
+    otherwise."""
     prefill_chunk_tokens: int = 512
     """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
     instances_per_model: int = 4

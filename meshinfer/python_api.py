@@ -54,6 +54,8 @@ class ModelPlan:
     """Time to the first token."""
     tokens_per_second: float | None
     """Decode speed of a single request."""
+    kv_cache: str = "f32"
+    """The format of the KV cache: `f32`, `f16` or `q8`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,18 +93,26 @@ class Node:
     def close(self) -> None:
         """Leave the mesh and end the node, if `start_node` started it for this object."""
 
-    def plan(self, model: str, *, context_tokens: int | None = None, concurrency: int | None = None) -> ModelPlan:
+    def plan(
+        self,
+        model: str,
+        *,
+        context_tokens: int | None = None,
+        concurrency: int | None = None,
+        kv_cache: str | None = None,
+    ) -> ModelPlan:
         """The best placement of a model on the mesh as it is now. Loads nothing. It is an error if the model does not fit.
 
         Args:
             model: a name as on the command line.
             context_tokens: KV cache to reserve for each request. By default, the node's setting.
             concurrency: the number of requests to reserve it for. By default, the node's setting.
+            kv_cache: its format: `auto`, `f32`, `f16` or `q8`. By default, the node's setting.
         """
         model = model_to_get(model, mesh_model_ids(self.url, self.api_key))
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
         wish = given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
-        best = self._get("/instance/previews", wish)["previews"][0]
+        best = self._get("/instance/previews", wish | given(kv_cache=kv_cache))["previews"][0]
         if best["error"] is not None:
             raise NoRoom(best["error"])
         names = {node_id: node["name"] for node_id, node in self._get("/topology")["nodes"].items()}
@@ -111,7 +121,8 @@ class Node:
             for seat in best["seats"]
         )
         speed: dict[str, float] = best["prediction"] or {}
-        return ModelPlan(model, layers, best["reason"], speed.get("ttft_seconds"), speed.get("tokens_per_second_alone"))
+        predicted = speed.get("ttft_seconds"), speed.get("tokens_per_second_alone")
+        return ModelPlan(model, layers, best["reason"], *predicted, best.get("kv_cache", "f32"))
 
     def generate(
         self,

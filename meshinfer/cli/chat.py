@@ -37,6 +37,7 @@ from meshinfer.cli.options import (
     ContextOption,
     HomeOption,
     JsonOption,
+    KvCacheOption,
     ModelArgument,
     VerboseOption,
     model_or_path,
@@ -118,6 +119,7 @@ def chat(
     verbose: VerboseOption = False,
     answer_format: _Format = None,
     keep_alive: _KeepAlive = None,
+    kv_cache: KvCacheOption = None,
 ) -> None:
     """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
     options = _format_options(answer_format)
@@ -125,8 +127,8 @@ def chat(
     question = whole_question(prompt or [])
     dials = Dials(url, api_key, mesh_model(url, api_key, model), max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
-    if context is not None or concurrency is not None:
-        reserve(dials, context, concurrency)
+    if context is not None or concurrency is not None or kv_cache is not None:
+        reserve(dials, context, concurrency, kv_cache)
     _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
 
 
@@ -154,6 +156,7 @@ def run(
     verbose: VerboseOption = False,
     answer_format: _Format = None,
     keep_alive: _KeepAlive = None,
+    kv_cache: KvCacheOption = None,
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
     from meshinfer.cli.autostart import preload, provide_agent, provide_model
@@ -164,8 +167,8 @@ def run(
     url = provide_agent(api, home, api_key)
     dials = Dials(url, api_key, provide_model(model, url, api_key, home), max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
-    if context is not None or concurrency is not None:
-        reserve(dials, context, concurrency)
+    if context is not None or concurrency is not None or kv_cache is not None:
+        reserve(dials, context, concurrency, kv_cache)
     if question is None:
         preload(dials)
         if only_loads or keep_alive:  # 0 waits for the first response

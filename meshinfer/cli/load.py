@@ -22,6 +22,7 @@ from meshinfer.cli.options import (
     DraftOption,
     HomeOption,
     JsonOption,
+    KvCacheOption,
     ModelArgument,
     StrategyOption,
     VerboseOption,
@@ -59,12 +60,13 @@ def load(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
+    kv_cache: KvCacheOption = None,
 ) -> None:
     """Load a model now, and again after each restart of the agent, until `meshinfer unload`."""
-    options = context, concurrency, strategy, channel, activations, draft
+    options = context, concurrency, strategy, channel, activations, draft, kv_cache
     if placement is not None and any(each is not None for each in options):
         raise BadInput(
-            "--placement with --context, --concurrency, --strategy, --channel, --activations or --draft",
+            "--placement with --context, --concurrency, --strategy, --channel, --activations, --kv-cache or --draft",
             expected="--placement alone: it contains the others",
         )
     url = agent_url(api, home)
@@ -74,14 +76,14 @@ def load(
     with Steps() as steps:
         if placement is None:
             wish = {"model_id": model, "context": context, "concurrency": concurrency, "strategy": strategy}
-            wish |= given(draft=draft, channel=channel)  # agents of earlier releases do not know these fields
+            wish |= given(draft=draft, channel=channel, kv_cache=kv_cache)  # agents of earlier releases lack these
             over = "libp2p" if channel == "direct" else channel
             if activations == "auto":
                 activations = loader.best_encoding(wish)
             wish |= given(activations=activations)
 
             def suits(running: Any) -> bool:
-                if strategy is not None and _has_ranks_on_one_node(running):
+                if (strategy is not None and _has_ranks_on_one_node(running)) or not has_format(running, kv_cache):
                     return False
                 is_wanted = strategy in {None, running["strategy"]} and draft in {None, running.get("draft")}
                 is_one_stage = running["seats"][0]["end"] == running["layer_count"]  # and sends no activations
@@ -104,6 +106,8 @@ def load(
         used = instance["placement"].get("channel", "libp2p")
         if used != "libp2p":
             err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
+        if note := kv_cache_note(instance["placement"], kv_cache):
+            err.print(note, soft_wrap=True)
         if draft is not None and instance["placement"].get("draft") != draft:
             err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
 
@@ -211,6 +215,20 @@ def has_cache_for(placement: Any, context: int | None, concurrency: int | None) 
     return placement["concurrency"] >= count and cache_tokens(placement) >= (context or 1) * count
 
 
+def has_format(placement: Any, kv_cache: str | None) -> bool:
+    """Whether a placement has the KV format that a user has chosen."""
+    return kv_cache in {None, "auto", placement.get("kv_cache")}
+
+
+def kv_cache_note(placement: Any, kv_cache: str | None) -> str:
+    """What to tell a user who has chosen `kv_cache`, if the placement has 8 bits unasked or lacks that format; else ""."""
+    if not has_format(placement, kv_cache):
+        return f"Its KV cache is not {kv_cache}: a node with an earlier release of meshinfer has placed it."
+    if placement.get("kv_cache") == "q8" and kv_cache != "q8":
+        return "Its KV cache has 8 bits, which saves memory and can change tokens; `--kv-cache f16` asks for 16."
+    return ""
+
+
 def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
     """`wish`, completed so that the agent returns the running placement instead of adding one."""
     if "placement" in wish:
@@ -228,6 +246,6 @@ def _has_ranks_on_one_node(placement: Any) -> bool:
 
 def is_same_placement(placement: Any, wanted: Any) -> bool:
     """Whether a running placement has all that `wanted` names, except its id."""
-    usual = {"activations": "exact"}  # not in placements of the first release
+    usual = {"activations": "exact", "kv_cache": ""}  # not in placements of earlier releases
     running = {**usual, **placement}
     return all(running.get(key) == value for key, value in {**usual, **wanted}.items() if key != "placement_id")

@@ -23,6 +23,7 @@ from meshinfer.cli.settings_file import stored_api_key
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.cli.terminal import show_details
 from meshinfer.config import default_home
+from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.transport.home_lock import api_of
 
 
@@ -197,6 +198,13 @@ def _key_or_stored(context: typer.Context, key: str) -> str:
     return stored
 
 
+def kv_choice(text: str) -> str:
+    try:
+        return parse_kv_choice(text)
+    except BadInput as error:
+        raise typer.BadParameter(str(error)) from error
+
+
 ModelArgument = Annotated[
     str,
     typer.Argument(
@@ -246,6 +254,19 @@ ActivationsOption = Annotated[
         help="How nodes send activations to each other. Less precision takes less time on slow links, and can change tokens. "
         "auto: exactly, unless that is clearly slower.",
         show_default="exact",
+    ),
+]
+KvCacheOption = Annotated[
+    str | None,
+    typer.Option(
+        "--kv-cache",
+        "--kv-cache-type",
+        metavar="auto|f32|f16|q8",
+        parser=kv_choice,
+        autocompletion=lambda: ["auto", "f32", "f16", "q8"],
+        help="Format of the KV cache. q8 (or q8_0) holds almost twice the context of f16, and can change tokens. auto: f16, "
+        "or q8 if the model or the context does not fit otherwise.",
+        show_default="the node's setting",
     ),
 ]
 ModelOption = Annotated[

@@ -25,6 +25,7 @@ from meshinfer.cli.options import (
     DraftOption,
     HomeOption,
     JsonOption,
+    KvCacheOption,
     ModelArgument,
     StrategyOption,
     VerboseOption,
@@ -94,6 +95,7 @@ def plan(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
     verbose: VerboseOption = False,  # noqa: ARG001 - for errors
+    kv_cache: KvCacheOption = None,
 ) -> None:
     """Show where a model would be placed, how fast it would run there, and why not elsewhere. Changes nothing.
 
@@ -115,6 +117,7 @@ def plan(
         channel=channel,
         draft=draft and mesh_model(url, api_key, draft),
         activations=activations,
+        kv_cache=kv_cache,
         prompt_tokens=prompt,
         output_tokens=output,
         layers=layers and [_with_node(text, topology) for text in layers],
@@ -199,6 +202,7 @@ def previews(
         about = f"  {reserved(plans[0])}{short_id(plans[0])}"
         chosen = Text.assemble(("Chosen  ", "bold green"), route(plans[0], nodes), (about, "dim"))
         parts += [chosen, memory_table(plans[0], nodes)]
+        parts += map(Text, other_formats(plans[0], nodes))
         if plans[0].get("prediction"):
             parts.append(Text(figures(plans[0]["prediction"])))
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
@@ -258,7 +262,16 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
 def reserved(preview: Any) -> str:
     """The KV cache that the placement reserves at first. Without --concurrency that depends on what is free."""
     placement = preview.get("placement") or {}
-    return f"KV cache for {cache_tokens(placement):,} tokens  " if "concurrency" in placement else ""
+    stored = f" in {preview['kv_cache']}" if "kv_cache" in preview else ""  # not from an agent of an earlier release
+    return f"KV cache for {cache_tokens(placement):,} tokens{stored}  " if "concurrency" in placement else ""
+
+
+def other_formats(preview: Any, nodes: dict[str, Any]) -> list[str]:
+    """A line about the nodes that cannot store the KV cache in the placement's format, if there are any."""
+    others = [each["node_id"] for each in preview["memory"] if each.get("kv_cache") != preview.get("kv_cache")]
+    names = ", ".join(dict.fromkeys(name_of(node_id, nodes) for node_id in others))
+    why = "an earlier release of meshinfer, or a model with its own cache"
+    return [f"KV cache as computed (float32 on a CPU) on {names}: {why}"] if others else []
 
 
 def short_id(preview: Any) -> str:

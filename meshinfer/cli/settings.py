@@ -21,6 +21,7 @@ from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes, parse_bytes, parse_memory, parse_time_limit
 from meshinfer.cli.terminal import err, with_home
 from meshinfer.config import Settings
+from meshinfer.topology.kv_format import parse_kv_choice
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -43,6 +44,7 @@ _ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
     "allow_origin": "allow_origins",
     "allow_host": "allow_hosts",
     "models": "models_dir",
+    "kv_cache_type": "kv_cache",
 }
 _RANGES: Mapping[str, tuple[float, float]] = {
     "listen_port": (0, 65535),
@@ -148,6 +150,8 @@ def parse_value(field: str, given: object, base: Path = Path()) -> Any:
         if field.endswith("_host") and not re.fullmatch(r"[\w.-]+|\[?[0-9a-fA-F.]*:[0-9a-fA-F.]*:[\w:.%]*\]?", text):
             raise _wrong(field, text, "an address without a port, such as 127.0.0.1 or 0.0.0.0")
         return text
+    if field == "kv_cache":
+        return parse_kv_choice(text)
     if kind is bool or get_origin(kind) is Literal:
         choices = _SWITCH if kind is bool else {each: each for each in get_args(kind)}
         if text.lower() not in choices:

@@ -24,7 +24,12 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 FILE_NAME = "settings.toml"
-VARIABLES = {"api_key": "MESHINFER_API_KEY", "models_dir": "MESHINFER_MODELS", "stay_awake": "MESHINFER_STAY_AWAKE"}
+VARIABLES = {
+    "api_key": "MESHINFER_API_KEY",
+    "models_dir": "MESHINFER_MODELS",
+    "stay_awake": "MESHINFER_STAY_AWAKE",
+    "kv_cache": "MESHINFER_KV_CACHE",
+}
 """The environment variables that hold a setting."""
 
 _HEADER = "# Settings of meshinfer. `meshinfer config` lists and changes them.\n"

@@ -158,6 +158,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
     placement = instance["placement"]
     state = instance["state"]
     reserved = f"KV cache for {cache_tokens(placement):,} tokens"
+    reserved += f" in {placement['kv_cache']}" if placement.get("kv_cache") else ""
     named = f", instance {instance['instance_id']} epoch {instance['epoch']}" if verbose else ""
     encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
     sent = "" if encoding == "exact" else f", activations as {encoding}"

@@ -315,6 +315,17 @@ def up(
             help="Prevent idle sleep while this node serves a request, loads a model or transfers its files (also: MESHINFER_STAY_AWAKE).",
         ),
     ] = None,
+    kv_cache: Annotated[
+        str | None,
+        _machine_option(
+            "--kv-cache",
+            "--kv-cache-type",
+            metavar="auto|f32|f16|q8",
+            help="Format of the KV cache of models that this node loads; also MESHINFER_KV_CACHE. auto: f16, or q8 if the model "
+            "or the context does not fit otherwise.",
+            show_default=_DEFAULTS.kv_cache,
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
 
@@ -348,7 +359,7 @@ def up(
     settings = with_values(
         dataclasses.replace(stored, **given(**options)), [] if memory is None else [f"memory={memory}"]
     )
-    for option, value in (("activations", activations), ("gpus", gpus)):
+    for option, value in (("activations", activations), ("kv-cache", kv_cache), ("gpus", gpus)):
         try:
             settings = with_values(settings, [] if value is None else [f"{option}={value}"])
         except BadInput as error:

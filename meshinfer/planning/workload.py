@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
-from meshinfer.topology.kv_format import KvFormat
+from meshinfer.topology.kv_format import KvChoice, KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
 Objective = Literal["latency", "throughput", "fit"]
@@ -67,6 +67,10 @@ class Constraints:
     kv_cache: Literal["", KvFormat, "auto"] = ""
     """The format of the KV cache. Empty: the default. `auto`: the default if that fits, else `q8`. Both accept a running
     placement with any format."""
+
+    def with_kv_choice(self, choice: KvChoice) -> Constraints:
+        """With a user's choice. For `auto`, smaller pools and evictions are tried before 8 bits (`eviction.in_8_bits`)."""
+        return replace(self, kv_cache="" if choice == "auto" else choice)
 
     @classmethod
     def like(cls, running: Placement) -> Constraints:

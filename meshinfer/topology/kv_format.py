@@ -7,18 +7,37 @@ q8: whole numbers from -127 to 127 in groups of neighbouring elements, each grou
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal, get_args
+
+from meshinfer.base.errors import BadInput
 
 KvFormat = Literal["f32", "f16", "q8"]
 """In the order of falling size."""
 
 DEFAULT_KV_FORMAT: Final = "f16"
 
+KvChoice = Literal["auto", "f32", "f16", "q8"]
+"""What a user can ask for. `auto`: the default, or `q8` if the model or the context does not fit otherwise."""
+
+_SPELLINGS: Mapping[str, KvChoice] = {
+    **{name: name for name in get_args(KvChoice)},
+    **dict.fromkeys(("fp32", "float32", "32"), "f32"),
+    **dict.fromkeys(("fp16", "float16", "16"), "f16"),
+    **dict.fromkeys(("q8_0", "int8", "8"), "q8"),
+}
+
 GROUP: Final = 32
 """Elements that share a scale in `q8`, as in llama.cpp's q8_0. The last group of a head also takes the rest of its width. A
 few elements of a key are far larger than the others, which lose more precision in a larger group."""
 SCALE_BYTES: Final = 2
+
+
+def parse_kv_choice(text: str) -> KvChoice:
+    """Accepts the names of Ollama and llama.cpp too. Raises BadInput for any other."""
+    if (choice := _SPELLINGS.get(text.strip().lower())) is None:
+        raise BadInput(f"{text[:32]!r} is not a KV cache format", expected="auto, f32, f16 or q8 (also q8_0)")
+    return choice
 
 
 def largest_format(formats: Iterable[KvFormat]) -> KvFormat:

@@ -78,3 +78,20 @@ def test_load_waits_for_the_news_that_an_answer_has_ended(agent: ScriptedAgent, 
     monkeypatch.setattr(cli_load.time, "sleep", lambda _: says_instance(agent, {**busy, "seats": SEATS}))
     result = CliRunner().invoke(app, ["load", "tiny", "--strategy", "pipeline", "--api", agent.url])
     assert result.exit_code == 0, result.output
+
+
+@pytest.mark.parametrize(
+    ("running", "wish", "posted"),
+    [("", "auto", None), ("", "q8_0", "q8"), ("", "F16", "f16"), ("q8", "q8", None), ("q8", "float32", "f32")],
+)
+def test_another_kv_format_replaces_the_running_placement(
+    agent: ScriptedAgent, running: str, wish: str, posted: str | None
+):
+    body = load(agent, {**SAVED, "kv_cache": running}, "--kv-cache", wish)
+    assert (body or {}).get("kv_cache") == posted
+
+
+def test_an_unknown_kv_format_is_a_usage_error():
+    result = CliRunner().invoke(app, ["load", "tiny", "--kv-cache", "q4_0"])
+    assert result.exit_code == 2
+    assert "'q4_0' is not a KV cache format" in result.output

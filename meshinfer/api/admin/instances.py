@@ -70,6 +70,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy
 from meshinfer.wire.messages import Place
 
@@ -83,6 +84,7 @@ _PREVIEW_KEYS = frozenset(
         *("model_id", "sharding", "instance_meta", "memory_delta_by_node", "memory", "nodes", "seats", "error"),
         *("constraint", "predicted_hop_seconds", "binds", "reason", "topology_digest", "placement", "prediction"),
         "fetches",
+        "kv_cache",
         "replace",
         "remember",
     )
@@ -109,6 +111,8 @@ class _PlaceOptions(BaseModel):
     """Only placements of this kind: `pipeline` parallelism, `tensor` parallelism, or a `hybrid` of both."""
     activations: Literal["exact", "bf16", "int8", "auto"] | None = None
     """How stages send activations: less precision takes less time on slow links, and can change tokens."""
+    kv_cache: Annotated[str, Field(max_length=32)] | None = None
+    """Format of the KV cache: `f32`, `f16`, `q8` (also `q8_0`), or `auto`: `f16`, or `q8` if nothing fits otherwise."""
     channel: Literal["direct", ChannelKind] | None = None
     """Only placements over this channel: `direct` (the same as `libp2p`), or one of MLX's own, which are not
     encrypted."""
@@ -290,6 +294,8 @@ class ControlApi(Endpoints):
                 if not isinstance(body.get(flag, False), bool):
                     raise BadParameter(flag, what_is(flag, body[flag]), expected="true or false")
             placement = placement_from_json(body.get("placement", body))
+            if "placement" in body and body.get("kv_cache", placement.kv_format) != placement.kv_format:
+                raise BadParameter("kv_cache", "'kv_cache' differs from the placement", do="set it in the placement")
             await self._check_draft(placement.model_id, placement.draft)
             workload, replaces = _workload_of(placement), body.get("replace", False)
             return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
@@ -306,7 +312,7 @@ class ControlApi(Endpoints):
             workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
         else:
             workloads = [workload] if options.concurrency else pool_sizes(workload, 1, workload.context_tokens)
-        is_fixed = replace(constraints, activations="") != Constraints() or workload.objective != "latency"
+        is_fixed = replace(constraints, activations="", kv_cache="") != Constraints() or workload.objective != "latency"
         return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
 
     async def _interpret(
@@ -333,7 +339,17 @@ class ControlApi(Endpoints):
         limits = tuple((node, _parse_memory(text)) for node, text in pairs)
         channel = DIRECT if options.channel == "direct" else options.channel or ""
         strategy, activations = options.strategy or "", options.activations or ""
-        return model_id, workload, Constraints(nodes, exclude, layers, limits, strategy, activations, channel)
+        with as_parameter("kv_cache"):
+            kv_cache = parse_kv_choice(options.kv_cache or self._usual_kv_cache(model_id, options.replace))
+        constraints = Constraints(nodes, exclude, layers, limits, strategy, activations, channel)
+        return model_id, workload, constraints.with_kv_choice(kv_cache)
+
+    def _usual_kv_cache(self, model_id: ModelId, replaces: bool) -> str:
+        """This node's setting. It alone is no reason to place a model that runs in another format a second time."""
+        running = [each.placement for each in self._backend.instances() if each.placement.model_id == model_id]
+        if self._settings.kv_cache == "auto" or replaces or not running:
+            return self._settings.kv_cache
+        return running[0].kv_cache or "auto"
 
     async def _check_draft(self, model_id: ModelId, draft: str) -> None:
         """Raises BadParameter if the draft model's vocabulary differs from the model's."""

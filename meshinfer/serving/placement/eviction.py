@@ -13,6 +13,8 @@ If the model only fits in the memory of busy instances, the request waits, and i
 starve the others.
 
 A pinned model is never evicted, but its KV cache pool shrinks on the same seats.
+
+If nothing fits even without the other models, all is tried again with the KV cache in 8 bits, unless a user chose its format.
 """
 
 from __future__ import annotations
@@ -79,6 +81,15 @@ def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
     return max(1, sum(each.workload.pool_tokens >= usual_tokens for each in asks))
 
 
+def in_8_bits(asks: Sequence[Place]) -> list[Place]:
+    """Those of `asks` that leave the KV format open, each with the permission to use 8 bits."""
+    return [
+        replace(ask, constraints=replace(ask.constraints, kv_cache="auto"))
+        for ask in asks
+        if ask.placement is None and not ask.constraints.kv_cache
+    ]
+
+
 async def preview_first(
     asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
 ) -> tuple[Place, Preview]:
@@ -96,6 +107,8 @@ async def preview_first(
             return ask, preview
         previews.append((ask, preview))
     possible = [each for each in previews if each[1].plans]
+    if not possible and (smaller := in_8_bits(asks)):
+        return await preview_first(smaller, preview_of)
     return min(possible, key=lambda each: len(each[1].evicts), default=previews[sparing - 1])
 
 
@@ -127,6 +140,19 @@ class Eviction:
         Raises:
             NoRoom: none fits. MemoryInUse: one will when other models are idle.
         """
+        try:
+            return await self._place_first(asks, evicts, sparing)
+        except NoRoom:
+            if not (smaller := in_8_bits(asks)) or not await self._lacks_memory(asks[-1]):
+                raise
+        return await self._place_first(smaller, evicts, sparing)
+
+    async def _lacks_memory(self, ask: Place) -> bool:
+        """Whether `ask` does not fit even after all evictions, in a mesh where 8 bits can help."""
+        can_help = any(node.kv_formats for node in self._this_node.mesh.topology().nodes)
+        return can_help and not await self._planner.fits(ask, self._evictable(ask.model_id))
+
+    async def _place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None) -> Placed:
         if not evicts:
             return await self._first_that_fits(asks)
         model_id = asks[0].model_id

@@ -226,6 +226,8 @@ def satisfies(placement: Placement, ask: Place) -> bool:
         reserved != wanted or len({(s.node_id, s.start) for s in placement.seats}) < len(placement.seats)
     ):
         return False
+    if ask.constraints.kv_cache not in {"", "auto", placement.kv_cache}:
+        return False
     nodes = set(placement.node_ids)
     allowed = nodes.isdisjoint(ask.constraints.exclude) and nodes <= set(ask.constraints.nodes or nodes)
     held = {node: sum(seat.layers for seat in placement.seats if seat.node_id == node) for node in nodes}

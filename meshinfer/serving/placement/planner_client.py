@@ -160,7 +160,7 @@ class PlannerClient:
         An instance that another origin has placed meanwhile also satisfies the request, because its pool can grow.
         """
         ask = replace(ask, least_pool_tokens=1)
-        if not is_repair and (chosen := self.loads.options_for(ask.model_id)):
+        if not is_repair and (chosen := self._last_load(ask.model_id)):
             try:
                 chosen = replace(chosen, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
                 return await self.eviction.place_first([chosen], True)
@@ -187,7 +187,7 @@ class PlannerClient:
 
     async def restore(self, model_id: ModelId) -> None:
         """Place a model that is pinned, or that the user had loaded. Only a pinned one evicts others."""
-        settings, chosen = self._this_node.settings, self.loads.options_for(model_id)
+        settings, chosen = self._this_node.settings, self._last_load(model_id)
         if model_id in settings.pinned_models:
             card = (await self._this_node.model_cards.get(model_id)).card
             usual = Workload(min(settings.context_tokens, context_limit(card)), settings.concurrency)
@@ -198,7 +198,17 @@ class PlannerClient:
             await self.eviction.place_first(asks, False)
 
     def _usual_constraints(self) -> Constraints:
-        return Constraints(activations="auto" if self._this_node.settings.activations == "auto" else "")
+        settings = self._this_node.settings
+        return Constraints(activations="auto" if settings.activations == "auto" else "").with_kv_choice(
+            settings.kv_cache
+        )
+
+    def _last_load(self, model_id: ModelId) -> Place | None:
+        """The options of the model's last load. If they leave the KV format open, this node's setting applies."""
+        ask = self.loads.options_for(model_id)
+        if ask is None or ask.placement is not None or ask.constraints.kv_cache not in {"", "auto"}:
+            return ask
+        return replace(ask, constraints=ask.constraints.with_kv_choice(self._this_node.settings.kv_cache))
 
     def _check_not_deleted(self, instance: Instance | Placed) -> None:
         """Raises Refused if a user has deleted `instance`: a request that it was to serve must not have it placed again.

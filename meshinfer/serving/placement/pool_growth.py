@@ -5,6 +5,7 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     1. the same seats with larger leases: the runners keep their weights and their prefix cache
     2. the same after evicting idle models
     3. a new placement, on any nodes and with other cuts, then the same after evicting
+    4. the same with the KV cache in 8 bits, unless a user chose its format
 
 A placement that a user has fixed stays on its nodes. Running sessions are reopened in the new epoch, as after a failover.
 """
@@ -26,6 +27,7 @@ from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place, Placed
 from meshinfer.wire.requests import NotReady
@@ -51,11 +53,15 @@ class PoolGrowth:
         card = (await self._this_node.model_cards.get(model_id)).card
         own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
-        longest = await self._longest_beside(self._this_node.pinned() - {model_id}, card, fixed_on)
-        longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), card, fixed_on)
+        chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
+        terms: tuple[ModelCard, set[NodeId], KvFormat] = card, fixed_on, chosen if chosen and chosen != "auto" else "q8"
+        longest = await self._longest_beside(self._this_node.pinned() - {model_id}, *terms)
+        longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
         return min(longest, context_limit(card)) or context_limit(card)
 
-    async def _longest_beside(self, kept: Collection[ModelId], card: ModelCard, only_on: Collection[NodeId]) -> int:
+    async def _longest_beside(
+        self, kept: Collection[ModelId], card: ModelCard, only_on: Collection[NodeId], kv_format: KvFormat
+    ) -> int:
         """The longest context in the memory that the `kept` models leave."""
         freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
         nodes = [
@@ -63,11 +69,13 @@ class PoolGrowth:
             for node in self._this_node.mesh.topology().nodes
             if not node.takes_nothing and card.runs_with(node.extras) and (not only_on or node.node_id in only_on)
         ]
-        key = (card.digest, *((each.node_id, each.memory_free_bytes) for each in nodes))
+        key = (card.digest, kv_format, *((each.node_id, each.memory_free_bytes) for each in nodes))
         known_for, longest = self._longest.get(card.model_id, ((), 0))
         if known_for != key:
             chunk_tokens = self._this_node.settings.prefill_chunk_tokens
-            longest: int = await self._this_node.in_thread(partial(longest_context, card, nodes, chunk_tokens))
+            longest: int = await self._this_node.in_thread(
+                partial(longest_context, card, nodes, chunk_tokens, kv_format)
+            )
             self._longest[card.model_id] = key, longest
         return longest
 
