@@ -470,6 +470,7 @@ def _first_card(
         encodes_activations=True,
         kv_formats=True,
         extras=installed_extras(),
+        uses_mtp=settings.mtp,
         load=0.0,
         models=_shown(store.held()),
         versions=announced_versions(store, parts),

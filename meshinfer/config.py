@@ -125,6 +125,8 @@ class Settings:
     kv_cache: Literal["auto", "f32", "f16", "q8"] = field(default="auto", kw_only=True)
     """Format of the KV cache of models that this node loads. `auto`: f16, or q8 if the model or the context does not fit
     otherwise."""
+    mtp: bool = field(default=True, kw_only=True)
+    """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
     prefill_chunk_tokens: int = 512
     """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
     instances_per_model: int = 4

@@ -108,6 +108,8 @@ def load(
             err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
         if note := kv_cache_note(instance["placement"], kv_cache):
             err.print(note, soft_wrap=True)
+        if instance["placement"].get("mtp"):
+            err.print("An MTP head proposes draft tokens.")
         if draft is not None and instance["placement"].get("draft") != draft:
             err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
 

@@ -163,6 +163,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
     encoding = placement.get("activations", "exact")  # an agent of the first release does not report it
     sent = "" if encoding == "exact" else f", activations as {encoding}"
     draft = f", draft {placement['draft']}" if placement.get("draft") else ""
+    draft += ", MTP head" if placement.get("mtp") else ""
     # libp2p: the usual, direct one.
     channel = "" if placement["channel"] == "libp2p" else f" over {placement['channel']} (not encrypted)"
     heading = Text.assemble(

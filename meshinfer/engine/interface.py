@@ -105,7 +105,7 @@ class Engine(Protocol):
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> PipelineStage:
-        """Load the layers of a seat, and its draft model if it has one.
+        """Load the layers of a seat, and its draft model or MTP head if it has one.
 
         Args:
             load: the seat, which is one of a valid placement.
@@ -208,6 +208,8 @@ class EngineStage(Protocol):
     sampler: Sampler
     draft: Drafter | None = None
     """The draft model, on the first stage."""
+    mtp: MtpHead | None = None
+    """The model's multi-token prediction head, on the last stage."""
     inputs: Sequence[Activations]
     """Empty on the first stage."""
     outputs: Sequence[Activations]
@@ -523,4 +525,22 @@ class Drafter(Protocol):
 
         `sampling` says how the token after the given ones is sampled. Raises as `Sampler.sample` does.
         """
+        ...
+
+
+class MtpHead(Protocol):
+    """A model's multi-token prediction head. It drafts from the last stage's final hidden states, for one session at a time."""
+
+    def follow(self, tokens: Sequence[int]) -> None:
+        """Take the hidden states of the step that has just run with `feeds_head`. Its tokens are the last of `tokens`."""
+        ...
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        """As `Drafter.propose`. The last of `tokens` was sampled in the step that it has followed last."""
         ...

@@ -33,6 +33,7 @@ from meshinfer.models.divided_tensors import DividedTensor, read_range, tensors_
 from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.formats.safetensors import read_header, read_tensor_headers
 from meshinfer.models.progress import ProgressObserver
+from meshinfer.planning.model_card import MtpCard
 from meshinfer.wire.messages import ModelFile
 
 EVERY, FIRST, LAST, ENDS, UNUSED = -1, -2, -3, -4, -5
@@ -146,6 +147,18 @@ class PieceIndex:
             if (piece.use in outside or start <= piece.use < end) and piece.is_needed_by(rank, ranks)
         ]
         return tuple(sorted(needed, key=lambda piece: (piece.use, piece.number)))
+
+
+def needed_by_head(index: PieceIndex, head: MtpCard | None) -> tuple[Piece, ...]:
+    """The pieces that a last stage needs in addition for an MTP head: the embedding, and the model's own `head`."""
+    spans = head.spans if head else ()
+    files = {file for file, _, _ in spans}
+
+    def is_in_head(piece: Piece) -> bool:
+        stop = piece.offset + piece.length
+        return any(piece.file == file and piece.offset < end and begin < stop for file, begin, end in spans)
+
+    return tuple(piece for piece in index.pieces if piece.use == FIRST or (piece.file in files and is_in_head(piece)))
 
 
 def check_index(index: PieceIndex, files: Collection[ModelFile]) -> None:

@@ -1,7 +1,8 @@
 """Updates the descriptions of models that an older version of meshinfer stored.
 
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
-So is one that does not say what its recurrent layers compute, or which layers share a KV cache.
+So is one that does not say what its recurrent layers compute, or which layers share a KV cache, or that lacks the MTP
+head of its files.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description.
@@ -17,6 +18,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
+from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.manifest import has_code
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
@@ -34,6 +36,8 @@ def is_outdated(card: ModelCard) -> bool:
 
 def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
     """Whether the card is outdated, or there is no index of pieces. Models with code have none: they are copied whole."""
+    if not info.card.revision and info.card.model_type in FAMILIES and head_files(store.path(info.card.model_id)):
+        return True
     return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code(info))
 
 

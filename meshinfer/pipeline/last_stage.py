@@ -73,6 +73,10 @@ class LastStage:
     def sessions(self) -> int:
         return len(self._sessions)
 
+    def start_of(self, number: int) -> SessionStart | None:
+        """None if the session has ended."""
+        return session.start if (session := self._sessions.get(number)) else None
+
     def use_grammar(self, origin: str, record: UseGrammar) -> None:
         """Prepare a grammar for a session that `origin` will open when it hears that the grammar is ready."""
         if self._grammars is None:

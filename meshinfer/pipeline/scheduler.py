@@ -44,6 +44,7 @@ from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.completing import MOST_SEQUENCES, CacheBackfill, NoOrigin
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
+from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.resume import ResumedSession, plan_resuming
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots, tokens_to_snapshot
@@ -123,12 +124,13 @@ class FirstStage:
         if stepper.draft and not speculates:
             log.warning("the draft model is not used: some stage cannot drop rejected draft tokens; update all nodes")
         self._drafting = Drafting(stepper.draft, is_alone=self._stages == 1) if stepper.draft and speculates else None
+        self._head = HeadDrafting(stepper.vocab_size) if placement.mtp and speculates else None
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,
             guesses=speculates,
             rolls_back=not stepper.is_truncatable,
-            draft=self._draft if self._drafting else None,
+            draft=self._draft if self._drafting or self._head else None,
             spare_tokens=lambda: self._pool.spare_tokens(self._claims()),
         )
 
@@ -278,11 +280,15 @@ class FirstStage:
     def run_ahead(self, control: StepControl, tokens: Array) -> None:
         """Submit the decode step after `control`, whose `tokens` are being sampled, if it is likely to be issued as it is."""
         only = self._batches.only if self._drafting else None
-        if not (self._resuming or (self._drafting and only and self._drafting.is_wanted(*only))):
+        if not (
+            self._resuming or control.wanted_drafts or (self._drafting and only and self._drafting.is_wanted(*only))
+        ):
             self._batches.run_ahead(control.cache, lambda: self._stepper.run_ahead(control, tokens))
 
     def _draft(self, number: int, tokens: Sequence[int]) -> Sequence[int]:
-        """The draft model's tokens for a session."""
+        """The tokens of the MTP head or the draft model for a session."""
+        if self._head:
+            return self._head.guess(number)
         assert self._drafting is not None
         return self._drafting.guess(number, self._running[number].record, tokens)
 
@@ -433,13 +439,15 @@ class FirstStage:
             )
         if max(token.token_id for token in answer.tokens) >= self._stepper.vocab_size:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stepper.vocab_size}")
-        if pending.is_decode:
-            seconds = now - pending.issued_at if pending.tells_time and self._batches.only else None
-            after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
-            if seconds is not None:
-                self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
-            if self._drafting:
-                self._drafting.answered(drafts, len(sessions) - 1, seconds, after_rollback)
+        is_typical = pending.is_decode and pending.tells_time and self._batches.only
+        seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
+        after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
+        if seconds is not None:
+            self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
+        if self._head:
+            self._head.answered(pending.control, answer, seconds, after_rollback=after_rollback)
+        elif self._drafting and pending.is_decode:
+            self._drafting.answered(drafts, len(sessions) - 1, seconds, after_rollback)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
             token_ids = [token.token_id for token in running if token.session == number]
@@ -544,6 +552,10 @@ class FirstStage:
         ended, self._unsent_ends = tuple(self._unsent_ends), []
         forgotten, self._unsent_forgotten = tuple(self._unsent_forgotten), []
         control = replace(control, operations=operations, started=started, ended=ended, forgotten=forgotten)
+        if self._head and len(self._running) == len(control.rows) == 1:
+            (session,) = self._running.values()
+            if session.record.guesses:
+                control = self._head.prepare(control, len(session.record.token_ids) + len(session.generated))
         tokens = self._stepper.token_array(token_ids) if token_ids else None
         pending = self._pending.issue(control, self._now())
         self._run_step(pending.step, control, tokens)

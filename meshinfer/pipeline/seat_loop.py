@@ -38,6 +38,7 @@ from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mailbox import Arrived, Broken, Mail, Mailbox, Opened
+from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.placement import DIRECT
@@ -128,7 +129,12 @@ class SeatLoop:
         """The seats of the next stage."""
         stepper.set_stage(index, last + 1)
         concurrency, context_tokens = load.placement.concurrency, load.placement.context_tokens
-        stepper.set_limits(max_rows=concurrency, max_tokens=max_step_tokens(load), context_tokens=context_tokens, snapshots=load.placement.snapshots)
+        stepper.set_limits(
+            max_rows=concurrency,
+            max_tokens=max_step_tokens(load),
+            context_tokens=context_tokens,
+            snapshots=load.placement.snapshots,
+        )
         self._first_stage = FirstStage(load, stepper, self._run_step, self._wait, self._now) if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
@@ -448,6 +454,7 @@ class SeatLoop:
     def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:
         run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
         answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
+        answer = with_draft_tokens(answer, control, self._stepper, last_stage)
         self._progress.tokens = last_stage.tokens
         if control.asks_for_kept:
             answer = answer_with_kept(answer, self._stepper.sessions)

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import accumulate
 
-from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, LayerCard, ModelCard, with_kv_format
+from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS, LayerCard, ModelCard, with_kv_format
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
@@ -62,6 +62,8 @@ def seat_memory(
     card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
     draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
+    has_head = placement.mtp and seat.end == card.layer_count
+    head_weights, head_cache = mtp_bytes(card, seat.start, arithmetic) if has_head else (0, 0)
     terms = (placement.context_tokens, placement.concurrency, arithmetic, prefill_chunk_tokens)
     cache = cache_bytes(card, seat.start, seat.end, *terms)
     snapshot = snapshot_bytes(card, seat.start, seat.end, placement.pool_tokens, arithmetic)
@@ -76,8 +78,8 @@ def seat_memory(
         snapshot = _bytes_per_rank(parts, seat.ranks)
     return SeatMemory(
         node_id=node.node_id,
-        weight_bytes=weights + draft_weights,
-        cache_bytes=cache + draft_cache + placement.snapshots * snapshot,
+        weight_bytes=weights + draft_weights + head_weights,
+        cache_bytes=cache + draft_cache + head_cache + placement.snapshots * snapshot,
         activation_bytes=activation_bytes(
             card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1
         ),
@@ -96,13 +98,26 @@ def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithme
     is counted with it, though only the first one has it. It stops drafting when a session outgrows `context_tokens`.
     While it drafts, it keeps a copy of its recurrent states and sliding windows.
     """
-    if (draft := card.draft) is None:
+    if (draft := card.draft) is None or draft.is_separate_head:
         return 0, 0
     tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
     layers = draft.layer_count
     cache = cache_bytes(draft, 0, layers, tokens, 1, arithmetic, DRAFT_CHUNK_TOKENS)  # with the copy of the states
     saved_windows = snapshot_bytes(draft, 0, layers, tokens, arithmetic) - draft.state_bytes(0, layers)
     return draft.weight_bytes(0, layers, arithmetic), cache + saved_windows
+
+
+def mtp_bytes(card: ModelCard, start: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+    """Weights and KV cache of the MTP head, on a last stage that begins with layer `start`. It drafts for one session at a time.
+
+    It keeps the hidden states of its window, which are there twice while the window moves. Every rank of a tensor group is
+    counted with it, though only the first one has it.
+    """
+    if card.mtp is None:
+        return 0, 0
+    embedding = card.embedding.resident(arithmetic) if start and not card.tied_embeddings else 0
+    elements = (card.mtp.kv_elements_per_token + 2 * card.hidden_size) * (MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS)
+    return card.mtp.weights.resident(arithmetic) + embedding, elements * card.element_bytes(arithmetic)
 
 
 def cache_bytes(
@@ -237,9 +252,9 @@ class RangeNeeds:
     first_bytes: int
     """What the first stage holds in addition to its layers: the embedding, and the draft model if there is one."""
     last_bytes: int
-    """What the last stage holds in addition to its layers: final norm, and LM head or a copy of the tied embedding."""
+    """What the last stage holds in addition to its layers: final norm, LM head and MTP head, and the embedding if they need it."""
     shared_bytes: int
-    """The part of `last_bytes` that a node with all layers holds only once: the tied embedding."""
+    """The part of `last_bytes` that a node with all layers holds only once: the embedding."""
     everywhere_bytes: int
     """What every stage holds in addition to its layers, activations included."""
     spared_bytes: int = 0
@@ -258,7 +273,7 @@ class RangeNeeds:
     ) -> RangeNeeds:
         """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
         embedding = card.embedding.resident(arithmetic)
-        tied = embedding if card.tied_embeddings else 0
+        tied = embedding if card.tied_embeddings or card.mtp else 0
         # Most layers of a model are equal, so each distinct one is computed once.
         bytes_of: dict[LayerCard, int] = {}
         for index, layer in enumerate(card.layers):
@@ -275,7 +290,7 @@ class RangeNeeds:
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),
             first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic)),
-            last_bytes=card.head.resident(arithmetic) + tied,
+            last_bytes=card.head.resident(arithmetic) + tied + sum(mtp_bytes(card, 0, arithmetic)),
             shared_bytes=tied,
             everywhere_bytes=card.every_stage.resident(arithmetic) + activations,
             spared_bytes=activations - activation_bytes(*terms, has_only_last_layer=ranks == 1),

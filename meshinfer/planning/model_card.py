@@ -21,6 +21,10 @@ from meshinfer.topology.kv_format import KvFormat, stored_bytes_per_element
 from meshinfer.topology.speed import BLOCK_KINDS
 
 Count = Annotated[int, between(0, 2**53)]
+MAX_MTP_SPANS = 1024
+MTP_WINDOW_TOKENS = 2048
+"""An MTP head attends to at most this many tokens, and to at least half of them. More would raise the acceptance rate for text
+that refers far back, and take more memory and more time per prompt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,18 @@ class LayerCard:
     state, and in cards of earlier releases."""
     shared_kv_elements_per_token: Count = 0
     """Keys and values that it reads from the cache of an earlier layer. `kv_tokens_limit` is then that layer's."""
+
+
+@dataclass(frozen=True, slots=True)
+class MtpCard:
+    """A multi-token prediction head, which proposes draft tokens on the last stage. It also needs the embedding there."""
+
+    weights: TensorBytes
+    kv_elements_per_token: Count
+    spans: Annotated[tuple[tuple[Annotated[str, sized(1, 200)], Count, Count], ...], sized(0, MAX_MTP_SPANS)] = ()
+    """File, begin and end of its tensors. The index of pieces lists them as unused, as those of earlier releases do."""
+    separate_for: Annotated[tuple[Annotated[str, sized(1, 64)], ...], sized(0, 16)] = ()
+    """If it is a repository of its own: the types of models that can take it as their draft model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +146,13 @@ class ModelCard:
     """The format in which its KV cache is counted (`with_kv_format`). The default in stored cards."""
     can_speculate: bool = True
     """Whether its caches can drop rejected draft tokens."""
+    mtp: MtpCard | None = None
+    """The head in its files, or the separate one with which it is to be placed (`with_draft`)."""
+
+    @property
+    def is_separate_head(self) -> bool:
+        """Whether these are only the files of an MTP head."""
+        return self.draft is None and self.mtp is not None and bool(self.mtp.separate_for)
 
     def runs_with(self, extras: Collection[str]) -> bool:
         """Whether a node with these extras can run the model."""
@@ -216,6 +239,14 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
     """
     if draft.digest == card.digest:
         raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
+    if draft.mtp and draft.mtp.separate_for:
+        if card.model_type not in draft.mtp.separate_for or draft.hidden_size != card.hidden_size:
+            raise BadInput(
+                f"{draft.model_id} is the MTP head of another model than {card.model_id}",
+                expected="a head that was trained with that model",
+            )
+        return replace(card, draft=draft, mtp=draft.mtp)
+    card = replace(card, mtp=None)  # a session has one source of draft tokens
     for each in (card, draft):
         if not each.can_speculate:
             raise BadInput(

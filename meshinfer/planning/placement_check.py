@@ -17,6 +17,7 @@ from meshinfer.planning.groups import same_floats
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.mtp import with_head
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
 from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
@@ -51,6 +52,8 @@ def validate_placement(
 
     if (placement.model_id, placement.model_digest) != (card.model_id, card.digest):
         return refuse("model", preview_texts.other_model(placement, card))
+    if card.is_separate_head:
+        return refuse("model", preview_texts.only_a_head(card))
     if placement.layer_count != card.layer_count:
         return refuse("cut", f"{card.model_id} has {card.layer_count} layers, not {placement.layer_count}.")
     try:
@@ -86,6 +89,8 @@ def validate_placement(
             return refuse("tensor", preview_texts.cannot_add_up(topology, ranks))
     if placement.activations != "exact" and (exact_only := exact_only_nodes(topology)):
         return refuse("build", exact_only)
+    if placement.mtp:  # adding a head would make a repair load the last stage again
+        placement = with_head(card, placement, nodes, prefill_chunk_tokens)
     placement = with_snapshots(card, placement, nodes, prefill_chunk_tokens)
     memory = memory_in_turn(card, placement, nodes, prefill_chunk_tokens)
     if any(seat.shortfall_bytes for seat in memory):
@@ -168,6 +173,7 @@ def exact_only_nodes(topology: Topology) -> str:
 
 def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[int]) -> Plan:
     placement = problem.placement(stages, positions)
+    placement = with_head(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     placement = with_snapshots(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     memory = memory_in_turn(problem.card, placement, problem.nodes, problem.prefill_chunk_tokens)
     prediction = predict_placement(

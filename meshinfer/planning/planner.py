@@ -17,6 +17,7 @@ use of memory. Further rules:
   `cost.HYSTERESIS`.
 - With `kv_cache="auto"`, the KV cache has 8 bits only if there is no plan with the default format.
 - Stages leave room for snapshots, unless the model then does not fit, or J falls by more than `cost.HYSTERESIS` without them.
+- The last stage leaves room for the model's MTP head under the same conditions, if that takes no further node.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
 - Memory that a node's card reports as promised counts as used. To repair or replace an instance, the caller passes a
   topology in which the memory of its seats is free.
@@ -43,6 +44,7 @@ from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.groups import groups
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import ModelCard, draft_of
+from meshinfer.planning.mtp import is_head_worth_it
 from meshinfer.planning.pipelines import MAX_PLANS, best_together, fewest_nodes_first, quickest_pipelines
 from meshinfer.planning.placement_check import (
     context_too_long,
@@ -98,6 +100,8 @@ def plan(
         running: the loaded placement of this model, if any. It is chosen again unless another one is better by more
             than `cost.HYSTERESIS`. Its memory must be free in `topology`.
     """
+    if card.is_separate_head:
+        return Preview((), (preview_texts.refusal("model", preview_texts.only_a_head(card)),))
     if too_long := context_too_long(card, workload.context_tokens):
         return Preview((), (preview_texts.refusal("context", too_long),))
     if missing := missing_layers(topology.nodes, card):
@@ -116,11 +120,26 @@ def plan(
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
     topology = _limited(topology, constraints)
-    search = partial(_search, topology, card, workload, constraints, may_fetch, prefill_chunk_tokens, running)
+    terms = workload, constraints, may_fetch, prefill_chunk_tokens, running
+    headless = replace(card, mtp=None)
+    if card.mtp is None or not any(node.uses_mtp for node in topology.nodes):
+        return _with_snapshots_if_possible(partial(_search, topology, headless, *terms), card)
+    roomy = _with_snapshots_if_possible(partial(_search, topology, card, *terms), card)
+    if _fits_every_node(roomy):
+        return roomy
+    tight = _with_snapshots_if_possible(partial(_search, topology, headless, *terms), card)
+    return roomy if roomy.plans and (not tight.plans or is_head_worth_it(roomy.plans[0], tight.plans[0])) else tight
+
+
+def _fits_every_node(preview: Preview) -> bool:
+    return bool(preview.plans) and all(each.constraint != "memory" for each in preview.refusals)
+
+
+def _with_snapshots_if_possible(search: Callable[[int], Preview], card: ModelCard) -> Preview:
     if not card.needs_snapshots:
         return search(0)
     roomy = search(USUAL_SNAPSHOTS)
-    if roomy.plans and all(each.constraint != "memory" for each in roomy.refusals):  # every node holds it alone
+    if _fits_every_node(roomy):
         return roomy
     tight = search(0)
     if not roomy.plans or not tight.plans:

@@ -112,7 +112,11 @@ def fits_in_order(
     @cache
     def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:
         return RangeNeeds.of(
-            with_kv_format(card, stored), context_tokens, concurrency, arithmetic, prefill_chunk_tokens
+            with_kv_format(replace(card, mtp=None), stored),
+            context_tokens,
+            concurrency,
+            arithmetic,
+            prefill_chunk_tokens,
         )
 
     reached = 0

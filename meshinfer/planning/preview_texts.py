@@ -101,9 +101,20 @@ def reasons(
     why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _restricting_options(constraints))
     verdicts = (why if each is choice else _why_not(topology, choice, each) for each in plans)
     return [
-        _clip(verdict + _encoding(each) + _unencrypted(each) + _fetching(topology, card, each), 512)
+        _clip(
+            verdict + _encoding(each) + _mtp(topology, each) + _unencrypted(each) + _fetching(topology, card, each), 512
+        )
         for verdict, each in zip(verdicts, plans, strict=True)
     ]
+
+
+def _mtp(topology: Topology, plan: Plan) -> str:
+    node = topology.called(plan.placement.leads[-1].node_id)
+    return f"; an MTP head on {node} proposes draft tokens" if plan.placement.mtp else ""
+
+
+def only_a_head(card: ModelCard) -> str:
+    return f"{card.model_id} is the MTP head of a model, and cannot run alone. Load that model with --draft {card.model_id}."
 
 
 def _figures(plan: Plan) -> str:

@@ -142,6 +142,23 @@ class _Drafter:
         return sequence[len(tokens) :]
 
 
+class _Head(_Drafter):
+    """The same as an MTP head. It asserts that it has followed the tokens after which it drafts."""
+
+    def follow(self, tokens: Sequence[int]) -> None:
+        self._cached = list(tokens)
+
+    def propose(
+        self,
+        tokens: Sequence[int],
+        most: int,
+        sampling: Callable[[Sequence[int]], SampleInput],
+        stops: Collection[int] = (),
+    ) -> list[int]:
+        assert self.uncached(tokens[:-1]) == 0, "the head lacks hidden states"
+        return super().propose(tokens, most, sampling, stops)
+
+
 class ExactStage(PipelineStage):
     """The layers of one seat. Its arrays are NumPy's, of int32."""
 
@@ -153,6 +170,7 @@ class ExactStage(PipelineStage):
         self._exchange: Callable[[memoryview], Sequence[memoryview]] | None = None
         self.vocab_size, self.sampler = vocab_size, _Sampler()
         self.draft = _Drafter(vocab_size) if load.draft_path else None
+        self.mtp = _Head(vocab_size) if placement.mtp and seat.end == placement.layer_count else None
         self.inputs = _DIGESTS if seat.start else ()
         self.outputs = _DIGESTS if seat.end < placement.layer_count else ()
         self.cache_sizes = [CacheSize(_LAYER_BYTES, state_bytes=_STATE_BYTES * is_recurrent) for _ in self._layers]

@@ -239,6 +239,8 @@ class NodeCard:
     """Its runners can roll back recurrent states and sliding windows, for speculative decoding. Earlier releases cannot."""
     kv_formats: bool = field(default=False, kw_only=True)
     """Its runners store KV caches in the format that a placement names."""
+    uses_mtp: bool = field(default=False, kw_only=True)
+    """Placements with it may use multi-token prediction heads. False for earlier releases, and with the setting `mtp` off."""
 
     def kv_format_for(self, wanted: KvFormat) -> KvFormat:
         """The format in which it stores the KV cache of a placement that names `wanted`."""

@@ -79,6 +79,8 @@ class Placement:
     kv_cache: Literal["", KvFormat] = ""
     """The format of the KV cache, which later epochs keep. Empty: the default, which becomes `q8` if memory gets short. Not
     part of the id: nodes of earlier releases drop the field, and store what they compute."""
+    mtp: bool = field(default=False, compare=False)
+    """The last stage runs a multi-token prediction head: the model's own, or `draft` if that is one. Not part of the id."""
 
     @property
     def kv_format(self) -> KvFormat:

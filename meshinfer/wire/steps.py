@@ -24,7 +24,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from meshinfer.base.bounds import at_least, between, sized
+from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireSessionId
 from meshinfer.wire.records import Position, Sampling, TokenId
 
@@ -33,6 +33,7 @@ SessionNumber = Annotated[int, between(1, 2**53)]
 MAX_ROWS = 4096
 """The maximum concurrency of a placement."""
 MAX_STAGES = 256
+MAX_DRAFTS = 64
 MAX_STARTED = 256
 """Sessions that one step may start; the first stage starts further ones with the next steps."""
 Rows = Annotated[tuple[Annotated[int, between(0, 2**31 - 1)], ...], sized(0, MAX_ROWS)]
@@ -141,6 +142,10 @@ class StepControl:
     activations. Empty: a normal step, in which all stages compute."""
     asks_for_kept: bool = False
     """The last stage answers with the tokens of its prefix cache. The frame contains nothing else."""
+    feeds_head: bool = False
+    """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.mtp`)."""
+    wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
+    """Number of draft tokens that the head is to propose for that session's next step."""
 
     @property
     def has_draft_tokens(self) -> bool:
@@ -175,3 +180,7 @@ class StepAnswer:
     """If the step asked for them: the sequences in the last stage's prefix cache, the latest first."""
     kept_snapshots: Annotated[tuple[SnapshotPositions, ...], sized(0, MAX_ROWS)] = ()
     """The snapshots of each of them."""
+    draft_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)] = ()
+    """What the MTP head expects after `tokens`."""
+    draft_seconds: Annotated[float, finite(0)] = 0.0
+    """Time that it took for them."""

@@ -19,7 +19,9 @@ from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.mtp import with_draft_tokens
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
@@ -27,9 +29,10 @@ from meshinfer.testing.exact_engine import ExactEngine
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
-from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
+from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
@@ -47,6 +50,8 @@ class Subject:
     write_model: Callable[[Path], Path]
     """Writes a model of `LAYERS` layers and `VOCABULARY` tokens."""
     greedy: Callable[[Path, Sequence[int], int], list[int]]
+    write_with_head: Callable[[Path], Path] = lambda directory: directory
+    """Writes a model of five layers whose MTP head predicts well."""
 
 
 def exact_greedy(_directory: Path, prompt: Sequence[int], count: int) -> list[int]:
@@ -57,7 +62,12 @@ def exact_greedy(_directory: Path, prompt: Sequence[int], count: int) -> list[in
 
 
 SUBJECTS = {
-    "mlx": Subject(partial(find_engine, "mlx"), write_tiny_llama, plain_greedy),
+    "mlx": Subject(
+        partial(find_engine, "mlx"),
+        write_tiny_llama,
+        plain_greedy,
+        partial(write_checkpoint, name="glm4_moe", predicts=True),
+    ),
     "exact": Subject(partial(ExactEngine, VOCABULARY), lambda directory: directory, exact_greedy),
 }
 
@@ -78,6 +88,7 @@ WITH_STATE = {
 class Model:
     subject: Subject
     directory: Path
+    layers: int = LAYERS
 
     def greedy(self, prompt: Sequence[int], count: int) -> list[int]:
         return self.subject.greedy(self.directory, prompt, count)
@@ -93,15 +104,23 @@ class Pipeline:
     """The stages of a model in one process. Steps pass between them as plain buffers."""
 
     def __init__(
-        self, model: Model, cuts: Sequence[int] = CUTS, *, context: int = 128, drafts: bool = False, snapshots: int = 4
+        self,
+        model: Model,
+        cuts: Sequence[int] = CUTS,
+        *,
+        context: int = 128,
+        drafts: bool = False,
+        snapshots: int = 4,
+        mtp: bool = False,
     ) -> None:
-        edges = enumerate(itertools.pairwise([0, *cuts, LAYERS]))
+        edges = enumerate(itertools.pairwise([0, *cuts, model.layers]))
         seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
         placement = Placement(
-            ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots
+            ModelId("tiny"), "digest", model.layers, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots, mtp=mtp
         )
         path = str(model.directory)
         self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", 8, 0, draft_path=path if drafts else "")
+        self._load = replace(self._load, in_flight=StepsInFlight(len(seats), len(seats), rolls_back=True))
         self._model = model
         self.steps: list[StepControl] = []
         self.stages = [self._stage(index) for index in range(len(seats))]
@@ -175,7 +194,7 @@ class Pipeline:
             control, outputs = stage.step(control, *stage.accept(control, tensors))
         run_ahead = partial(self._first.run_ahead, control) if len(self.stages) == 1 else None
         answer = self._last.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
-        self._first.answered(step, answer)
+        self._first.answered(step, with_draft_tokens(answer, control, self.stages[-1], self._last))
         for stage in self.stages:
             stage.record()
             stage.build_ahead()
@@ -218,6 +237,15 @@ def test_a_model_drafts_its_own_tokens_also_after_a_rejection(model: Model):
     corrected = [*PROMPT, drafted[0], (drafted[1] + 1) % VOCABULARY]
     assert draft.uncached(corrected) == 1
     assert draft.propose(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == model.greedy(corrected, 4)
+
+
+@pytest.mark.parametrize("name", SUBJECTS)
+def test_an_mtp_head_saves_steps_and_changes_no_token(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(DraftLength, "next", lambda *_: 3)
+    model = Model(SUBJECTS[name], SUBJECTS[name].write_with_head(tmp_path), layers=5)
+    record, plain, drafting = wanted(1, PROMPT, 20, Sampling(seed=7)), Pipeline(model), Pipeline(model, mtp=True)
+    assert drafting.run(record) == plain.run(record)
+    assert sum(step.samples for step in drafting.steps) <= 10
 
 
 def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Model):

@@ -23,6 +23,8 @@ def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields = msgspec.to_builtins(placement)
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     fields.pop("snapshots", None)  # follows from the free memory when it is posted
+    if not placement.mtp:
+        fields.pop("mtp", None)  # earlier releases do not know it
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
     if not placement.kv_cache:
@@ -46,7 +48,7 @@ def placement_from_json(value: Any) -> Placement:
         for index, seat in enumerate(seats):
             _known(seat, f"placement.seats.{index}", _SEAT_KEYS)
     try:
-        placement = msgspec.convert(fields, Placement, strict=True)
+        placement = msgspec.convert({"mtp": True} | fields, Placement, strict=True)
     except msgspec.ValidationError as error:
         raise BadParameter("placement", f"not a placement: {error}", do="post the placement of a preview") from error
     with as_parameter("placement"):

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import io
 import itertools
+import logging
 import math
 import re
 import sys
@@ -30,26 +31,32 @@ from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import make_prompt_cache
 from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
+from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import KIB
 from meshinfer.engine.mlx.gguf.layers import BLOCKS, BlockLayer
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.kv_format import knows_formats
 from meshinfer.engine.mlx.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
+from meshinfer.engine.mlx.mtp_layers import HeadLayers, open_head
 from meshinfer.engine.mlx.recurrences import Recurrences
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
-from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_uses, unchanged_tensors
+from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_places, tensor_uses, unchanged_tensors
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import Block
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER
-from meshinfer.models.formats.config import longest_context
+from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.extras import needed_extra
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
-from meshinfer.planning.model_card import CARD_REVISION, LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.model_card import CARD_REVISION, MAX_MTP_SPANS, LayerCard, ModelCard, MtpCard, TensorBytes
+
+log = logging.getLogger(__name__)
 
 _PROBE_TOKENS = 3
 _GROWTH_TOKENS = 1024
@@ -91,6 +98,8 @@ def describe_with_uses(
         NotSplittable: the structure of the model cannot be determined, so it cannot even be a single stage.
     """
     files = checked_weight_files(directory)
+    if str(read_json(directory / CONFIG).get("model_type")) in SEPARATE_HEADS:
+        return _separate_head_card(directory, model_id, digest or digest_of(directory, files)), {}
     with recorded_tensors() as tensors:
         model, config = open_model(directory)
     structure = Structure.probe(model)
@@ -128,6 +137,7 @@ def describe_with_uses(
         head_flops_per_token=2 * structure.logits_size * hidden,
         embedding_row=_per(_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
+        mtp=_own_head(directory, model),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         has_own_caches=not all(map(knows_formats, make_prompt_cache(model))),
         can_speculate=Recurrences.probe(model) is not None,
@@ -171,6 +181,59 @@ def _parts(matrix: mx.array, division: Division, degrees: Sequence[int]) -> int:
         if width % parts == 0 and matrix.nbytes // parts >= _LEAST_PART_BYTES:
             return parts
     return 1
+
+
+# --- MTP heads ------------------------------------------------------------------------------------
+
+
+def _own_head(directory: Path, model: nn.Module) -> MtpCard | None:
+    """The head in the model's files. None if they have none that works."""
+    try:
+        layers = open_head(directory) if type(model).__module__.startswith("mlx_lm.models.") else None
+    except CorruptModel as error:
+        log.warning("%s", error)
+        return None
+    if layers is None:
+        return None
+    spans: list[tuple[str, int, int]] = []
+    for file in sorted({file for file, _ in layers.tensors}):
+        for begin, end in sorted(
+            (a, b) for name, a, b in tensor_places(directory / file) if (file, name) in layers.tensors
+        ):
+            follows = spans and spans[-1][0] == file and (spans[-1][2] == begin or len(spans) >= MAX_MTP_SPANS // 2)
+            spans.append((file, spans.pop()[1] if follows else begin, end))
+    return replace(_head_card(layers), spans=tuple(spans))
+
+
+def _head_card(layers: HeadLayers) -> MtpCard:
+    costs = (_cost(entry) for entry in layers.dummy_step(_PROBE_TOKENS)[1])
+    return MtpCard(_bytes(parameters_of(layers.model).values(), {}), sum(cost.per_token for cost in costs if cost))
+
+
+def _separate_head_card(directory: Path, model_id: ModelId, digest: str) -> ModelCard:
+    """The card of a repository that has only a head. It counts as one layer, and all its tensors are needed."""
+    if (layers := open_head(directory)) is None:
+        raise CorruptModel(f"{directory} holds no tensors", do="pull the model again")
+    config, head = read_json(directory / CONFIG), _head_card(layers)
+    family = FAMILIES[SEPARATE_HEADS[config["model_type"]]]
+    return ModelCard(
+        model_id=model_id,
+        digest=digest,
+        model_type=config["model_type"],
+        hidden_size=layers.parts.width,
+        vocab_size=_integer(_text_config(config), "vocab_size"),
+        max_context_tokens=longest_context(config) or _UNBOUNDED_CONTEXT,
+        layers=(LayerCard(head.weights, head.kv_elements_per_token),),
+        cut_points=(),
+        embedding=TensorBytes(),
+        head=TensorBytes(),
+        tied_embeddings=False,
+        activation_elements_per_token=0,
+        float_bytes_per_element=layers.parts.norm.weight.dtype.size,
+        weight_kind=_kind(layers.model, parameters_of(layers.model).values()),
+        revision=CARD_REVISION,
+        mtp=replace(head, separate_for=tuple(name for name, its in FAMILIES.items() if its == family)),
+    )
 
 
 # --- parameters of each stage ---------------------------------------------------------------------

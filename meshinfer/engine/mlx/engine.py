@@ -48,7 +48,7 @@ class MlxEngine(Engine):
         self._weight_bytes = 0
         """Of the seat's own layers."""
         self._loaded_bytes = 0
-        """Of these and the draft model."""
+        """Of these and the draft model or the MTP head."""
 
     def prepare(self) -> ComputeDevice:
         platform = _prepared()
@@ -87,6 +87,7 @@ class MlxEngine(Engine):
         platform = _prepared()
         from meshinfer.engine.mlx.loader import load_seat
         from meshinfer.engine.mlx.memory import bound_freed_buffers, read_memory
+        from meshinfer.engine.mlx.mtp_head import load_head
         from meshinfer.engine.mlx.stepping import Stepper
         from meshinfer.pipeline.scheduler import max_step_tokens
 
@@ -113,10 +114,13 @@ class MlxEngine(Engine):
             context_tokens=placement.context_tokens,
         )
         self._weight_bytes = read_memory().active
-        if load.draft_path:
+        if load.draft_path and not placement.mtp:
             stepper.draft = _load_draft(platform, load, loaded, progress)
             if stepper.draft is None:
                 self._drop_draft(stepper)
+        if placement.mtp and loaded.stage.is_last and loaded.leads and (load.draft_path or not placement.draft):
+            directories = Path(load.model_path), Path(load.draft_path or load.model_path)
+            stepper.mtp = load_head(*directories, loaded, platform, _after(loaded, progress), files_pending)
         self._loaded_bytes = read_memory().active
         self._bound_queued_work(load)
         return stepper
@@ -126,6 +130,8 @@ class MlxEngine(Engine):
             self._drop_draft(self._stepper)
         if self._stepper is not None:
             self._stepper.set_kv_format(load.placement.kv_format)
+        if self._stepper is not None and self._stepper.mtp is not None and not load.placement.mtp:
+            self._drop_draft(self._stepper)
         self._bound_queued_work(load)
 
     def sampler(self) -> Sampler:
@@ -140,9 +146,13 @@ class MlxEngine(Engine):
         return reporting_out_of_memory()
 
     def _drop_draft(self, stepper: Stepper) -> None:
+        """Free the draft model or the MTP head. A seat never has both."""
         from meshinfer.engine.mlx.memory import wire_weights
+        from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 
-        stepper.draft = None
+        if isinstance(stepper.mtp, MlxMtpHead):
+            stepper.mtp.release()
+        stepper.draft = stepper.mtp = None
         gc.collect()
         wire_weights(self._weight_bytes)  # otherwise KV caches would be wired in its place
 
@@ -157,12 +167,18 @@ def _prepared() -> Platform:
     return prepare_process(only_models=True)
 
 
+def _after(loaded: LoadedSeat, progress: LoadObserver) -> LoadObserver:
+    """An observer for what is loaded after the seat's layers."""
+    done = loaded.weight_bytes
+    return lambda own, total, following: progress(done + own, done + total, following)
+
+
 def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress: LoadObserver) -> DraftModel | None:
     """Load the draft model. The seat also works without it, so an error is only logged."""
     from meshinfer.engine.mlx.draft_model import DraftModel
     from meshinfer.engine.mlx.loader import load_seat
 
-    directory, done = Path(load.draft_path), loaded.weight_bytes
+    directory = Path(load.draft_path)
     try:
         seat = load_seat(
             directory,
@@ -170,7 +186,7 @@ def _load_draft(platform: Platform, load: LoadSeat, loaded: LoadedSeat, progress
             None,
             computes_float32=platform.computes_float32,
             keeps_weights=platform.keeps_weights,
-            progress=lambda own, total, following: progress(done + own, done + total, following),
+            progress=_after(loaded, progress),
             kv_format=load.placement.kv_format,
         )
     except MeshinferError as error:

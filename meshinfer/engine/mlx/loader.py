@@ -54,6 +54,7 @@ from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
+from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
 from meshinfer.topology.kv_format import KvFormat
@@ -240,7 +241,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     """mlx-lm's classes for a model and its arguments. One that was a GGUF file gets layers for blocks."""
     model_class, arguments_class = _get_classes(config)
     kinds, prefix = config.get(BLOCKS), _PREFIXES.get(str(config.get("model_type")), "")
-    if kinds is None and not prefix:
+    if kinds is None and not prefix and config.get("model_type") not in FAMILIES:
         return model_class, arguments_class
 
     def build(arguments: Any) -> Any:
@@ -250,7 +251,8 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
             use_blocks(model, kinds)
 
         def sanitize_known(weights: dict[str, mx.array]) -> Any:
-            known = weights if kinds is None else without_unused(weights)
+            # mlx-lm drops the tensors of an MTP head only from some files.
+            known = without_head(config, weights if kinds is None else without_unused(weights))
             return sanitize({name.removeprefix(prefix): array for name, array in known.items()})
 
         model.sanitize = sanitize_known

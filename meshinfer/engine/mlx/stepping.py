@@ -35,6 +35,7 @@ from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry, is_trunc
 from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
+from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
@@ -218,6 +219,10 @@ class Stepper(PipelineStage):
 
     def forward(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array]) -> Any:
         """On the CPU path, this returns when the result is computed. On the GPU path, reading the result waits for it."""
+        outputs = self._forward(control, tokens, carried)
+        return self.mtp.split(control, tokens.shape[1], outputs) if isinstance(self.mtp, MlxMtpHead) else outputs
+
+    def _forward(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array]) -> Any:
         prepared = self._take_next(control)
         if control.parts:
             return self._run_resumed(control, tokens, carried)

@@ -28,6 +28,7 @@ from meshinfer.models.formats.filenames import (
     is_weights,
     stored_name,
 )
+from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.own_code import check_code, code_files, names_code
 from meshinfer.models.formats.weight_files import find_weight_files
 
@@ -101,7 +102,7 @@ def check_config(
     if needed_extra(config):
         if runs_here:
             check_extra(config, where)
-    elif not names_code(config) and not is_supported(model_type):
+    elif not names_code(config) and not is_supported(SEPARATE_HEADS.get(model_type, model_type)):
         remote = "; its repository has code for PyTorch only (auto_map)" if config.get("auto_map") else ""
         raise BadInput(
             f"{where} names the model type {model_type[:64]!r}, which mlx-lm does not implement{remote}",

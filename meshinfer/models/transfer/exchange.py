@@ -34,6 +34,7 @@ from meshinfer.models.pieces import (
     bits_of,
     bytes_in,
     checksum_of,
+    needed_by_head,
     numbers_in,
     piece_buffer,
 )
@@ -392,7 +393,10 @@ class PieceExchange:
 
 def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]:
     unused = [piece for piece in index.pieces if piece.use == UNUSED] if share.keeps_unused else []
-    return (*index.needed_by(share.start, share.end, share.info.card.layer_count, share.rank, share.ranks), *unused)
+    card = share.info.card
+    head = needed_by_head(index, card.mtp) if card.mtp and share.end == card.layer_count and not share.rank else ()
+    needed = (*index.needed_by(share.start, share.end, card.layer_count, share.rank, share.ranks), *head, *unused)
+    return tuple({piece.number: piece for piece in needed}.values())
 
 
 def _missing(part: ModelPart, choose: Callable[[PieceIndex], Sequence[Piece]]) -> tuple[Sequence[Piece], list[Piece]]:

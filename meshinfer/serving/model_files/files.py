@@ -30,7 +30,7 @@ from meshinfer.base.units import format_layers
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.manifest import has_code
 from meshinfer.models.parts import ModelPart
-from meshinfer.models.pieces import Piece, PieceIndex
+from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.other_stores import find_model
@@ -195,13 +195,28 @@ class ModelFiles:
             return await self.path(model_id, progress)
         can_load(part.files)
         with self._shown(model_id, start, end, progress) as note:
-            return (await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)).files
+            part = await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)
+            if rank == 0:
+                await self._fetch_head(info, placement, end, part, for_rank=ranks > 1)
+            return part.files
 
     async def copy_layers(self, placement: Placement, start: int, end: int) -> None:
         """Fetch the files of layers that another node runs, slowly. Raises as `path` does."""
         info = await self._placed_version(placement)
         with self._shown(placement.model_id, start, end) as note:
-            await self._fetch_pieces(info, _layers(start, end, placement.layer_count), note, is_spare=True)
+            part = await self._fetch_pieces(info, _layers(start, end, placement.layer_count), note, is_spare=True)
+            await self._fetch_head(info, placement, end, part, is_spare=True)
+
+    async def _fetch_head(self, info: ModelInfo, placement: Placement, end: int, part: ModelPart, **how: bool) -> None:
+        """Fetch what the placement's MTP head needs, if layers up to `end` are the last. A stage also runs without it."""
+        if not placement.mtp or end != placement.layer_count:
+            return
+        choose = partial(needed_by_head, head=None if placement.draft else info.card.mtp)
+        try:
+            await _with_progress(lambda watch: part.drop_damaged(choose(part.index), watch), lambda _done, _total: None)
+            await self._fetch_pieces(info, choose, lambda _done, _total: None, **how)
+        except (MeshinferError, OSError) as error:
+            log.warning("the MTP head of %s cannot be fetched: %s", placement.model_id, error)
 
     async def take_share(self, request: ShareRequest, source: NodeId) -> tuple[str, ...]:
         """Fetch and keep the files of some layers, as far as there are any now. Returns the files with further ones.

@@ -113,6 +113,8 @@ class HeldSeat:
         # A runner that has been in a group of MLX cannot join another.
         can_link = placement.channel == DIRECT or reserved == (placement.context_tokens, placement.concurrency)
         has_draft = key.seat_index > 0 or placement.draft in {"", self.placement.draft}
+        if placement.mtp and theirs == placement.leads[-1]:
+            has_draft = self.placement.mtp and placement.draft == self.placement.draft
         return (
             (self.is_warm or self.is_loading)
             and self.key.instance_id == key.instance_id

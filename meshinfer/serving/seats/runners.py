@@ -277,8 +277,8 @@ class SeatRunners:
             await runner.send(FilesStored())
 
     async def _draft_path(self, key: SeatKey, placement: Placement, card: ModelCard) -> Path | None:
-        """The directory of the draft model; None if this seat has none, or its files are unavailable."""
-        if not placement.draft or key.seat_index:
+        """The directory of the draft model or separate head; None if this seat has none, or its files are unavailable."""
+        if not placement.draft or key.seat_index != placement.stages[-1 if placement.mtp else 0][0]:
             return None
         # More than was fetched of the model itself: a count that does not grow would mean that the load has stalled.
         before = card.weight_bytes(0, card.layer_count, Arithmetic.FLOAT32)

@@ -164,8 +164,9 @@ class SeatService:
                 do="pull the same revision of the model on every node",
             )
         chunk = self._this_node.settings.prefill_chunk_tokens
-        is_first = placement.seats[lease.seat_index].start == 0
-        card = await self._this_node.with_draft(info.card, placement.draft) if is_first else info.card
+        seat = placement.seats[lease.seat_index]
+        drafts = seat.end == placement.layer_count if placement.mtp else seat.start == 0
+        card = await self._this_node.with_draft(info.card, placement.draft) if drafts else info.card
         return seat_memory(card, placement, lease.seat_index, self._this_node.own_card(), chunk).need_bytes
 
     async def commit(self, ref: SeatRef) -> Done:

@@ -1,0 +1,109 @@
+"""Speculative decoding with a model's own multi-token prediction (MTP) head, for a session that runs alone.
+
+The head needs the final hidden states, so it runs on the last stage. Its draft tokens cost no further message:
+
+    first stage ── step: token and draft tokens, how many it wants next ──▶ … ──▶ last stage verifies; the head drafts
+         ▲                                                                            │
+         └──────────── acknowledgement: sampled tokens, next draft tokens ────────────┘
+
+The first stage chooses their number from measured times, as for a draft model (`pipeline.draft_length`).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.engine.interface import SampleInput
+from meshinfer.pipeline.draft_length import DraftLength
+from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
+from meshinfer.wire.steps import StepAnswer, StepControl
+
+
+class HeadDrafting:
+    """The first stage's part: it asks for draft tokens, and keeps them for the session's next step."""
+
+    def __init__(self, vocab_size: int) -> None:
+        self._vocab_size = vocab_size
+        self._length = DraftLength()
+        self._session = 0
+        self._proposed: Sequence[int] = ()
+        """Draft tokens that follow the session's latest token."""
+        self._is_in_flight = False
+        """The session's step in flight has draft tokens of the head."""
+
+    def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
+        """Add the head's work to a step of the only session, whose text has `known_tokens` so far."""
+        ((session, position, count),) = control.rows
+        if session != self._session:
+            self._session, self._proposed, self._is_in_flight = session, (), False
+            self._length.begin()
+        if control.recalls or known_tokens - (position + count) >= MTP_WINDOW_TOKENS // 2:
+            return control
+        wanted = self._length.next(known_tokens) if control.samples else 0
+        return replace(control, feeds_head=True, wanted_drafts=wanted)
+
+    def guess(self, session: int) -> Sequence[int]:
+        """The draft tokens for the session's next step."""
+        drafted = self._proposed if session == self._session else ()
+        self._is_in_flight = bool(drafted)
+        return drafted
+
+    def answered(
+        self, control: StepControl, answer: StepAnswer, seconds: float | None, *, after_rollback: bool = False
+    ) -> None:
+        """A step that samples was answered; after `seconds` without the head's, if that time is typical.
+
+        Raises:
+            ProtocolError: the answer has more draft tokens than were wanted, or unknown ones.
+        """
+        drafted = answer.draft_tokens
+        if len(drafted) > control.wanted_drafts or max(drafted, default=0) >= self._vocab_size:
+            raise ProtocolError(
+                f"the draft tokens {list(drafted)}",
+                expected=f"at most {control.wanted_drafts} token ids below {self._vocab_size}",
+            )
+        if all(session != self._session for session, _, _ in control.rows):
+            return
+        verified = control.rows[0][2] - 1
+        if self._is_in_flight and verified and control.wanted_drafts:  # a pause has reset the acceptance rate
+            self._length.checked(verified, len(answer.tokens) - 1)
+        self._proposed, self._is_in_flight = drafted, False
+        if drafted:
+            self._length.drafted(len(drafted), answer.draft_seconds)
+        elif control.wanted_drafts:  # as a rejection, so that a head that fails is paused
+            self._length.checked(1, 0)
+        if seconds is not None:
+            self._length.step_took(verified, seconds, after_rollback)
+
+
+def with_draft_tokens(
+    answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
+) -> StepAnswer:
+    """The last stage's part: feed the head with the step that has just run, and add its draft tokens to the `answer`."""
+    if (head := stage.mtp) is None or not control.feeds_head or len(control.rows) != 1:
+        return answer
+    began = time.perf_counter()
+    ((session, position, _),) = control.rows
+    if (trace := stage.sessions.running(session)) is None:
+        return answer
+    head.follow(trace.tokens)
+    if not (control.wanted_drafts and answer.tokens) or (start := last_stage.start_of(session)) is None:
+        return answer
+    tokens = [*trace.tokens[: position + len(answer.tokens)], answer.tokens[-1].token_id]
+    sampling, prompt_tokens = replace(start.sampling, top_logprobs=-1), start.prompt_tokens - start.emitted
+    most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - len(tokens) - 1)
+
+    def how(known: Sequence[int]) -> SampleInput:
+        """With the random numbers that the model will use, which raises the acceptance rate."""
+        return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
+
+    try:
+        drafted = head.propose(tokens, most, how, start.stop_token_ids) if most > 0 else []
+    except MeshinferError:
+        return answer
+    return replace(answer, draft_tokens=tuple(drafted), draft_seconds=time.perf_counter() - began)

@@ -1,0 +1,35 @@
+"""Whether a placement uses a model's multi-token prediction (MTP) head. Pure.
+
+The searches leave room for the head on the last stage, unless the model then does not fit, needs more nodes or is clearly slower
+(`planner.plan`). A placement that is posted, repaired or resized loses its head if the memory is short. So a head never makes a
+placement impossible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.problem import memory_in_turn
+from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import Placement
+
+
+def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> Placement:
+    """`placement` with the model's head, if all its nodes use heads and have the memory beside the usual snapshots."""
+    own = set(placement.node_ids)
+    if card.mtp is None or not all(node.uses_mtp for node in nodes if node.node_id in own):
+        return replace(placement, mtp=False) if placement.mtp else placement
+    tried = replace(placement, mtp=True, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
+    memory = memory_in_turn(card, tried, nodes, prefill_chunk_tokens)
+    return replace(placement, mtp=not any(seat.shortfall_bytes for seat in memory))
+
+
+def is_head_worth_it(with_room: Plan, without: Plan) -> bool:
+    """Whether to prefer the plan that leaves room for the head. Its gain depends on the text, so no prediction includes it."""
+    has_more_nodes = len(with_room.placement.node_ids) > len(without.placement.node_ids)
+    return not (has_more_nodes or worth_moving(with_room.objective_seconds, without.objective_seconds))

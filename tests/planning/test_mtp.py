@@ -1,0 +1,84 @@
+"""Placements with an MTP head: the memory of the last stage, and when a plan does without the head."""
+
+from dataclasses import replace
+
+import pytest
+
+from meshinfer.api.admin.placements import placement_from_json, placement_to_json
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId
+from meshinfer.base.units import MIB
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
+from meshinfer.planning.model_card import ModelCard, MtpCard, TensorBytes, with_draft
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.testing.cards import model_card, node_card
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
+
+PLAIN = replace(model_card((20 * MIB,) * 8), embedding=TensorBytes(4 * MIB), tied_embeddings=False)
+HEAD = MtpCard(TensorBytes(20 * MIB), 64)
+MODEL = replace(PLAIN, mtp=HEAD)
+SMALL = model_card((2 * MIB,) * 2, model_id=ModelId("phantom/small"), digest="5a11")
+SEPARATE = replace(SMALL, mtp=replace(HEAD, separate_for=(PLAIN.model_type,)))
+WORKLOAD = Workload(context_tokens=256, concurrency=1)
+
+
+def mesh(*free_mib: int, without: int | None = None) -> Topology:
+    cards = [node_card(f"node{n}", free * MIB, uses_mtp=n != without) for n, free in enumerate(free_mib)]
+    return Topology.of(cards, [Link(a.node_id, b.node_id, 0.001) for a in cards for b in cards if a is not b])
+
+
+def best(nodes: Topology, card: ModelCard = MODEL) -> Plan:
+    return plan(nodes, card, WORKLOAD, Constraints()).plans[0]
+
+
+@pytest.mark.parametrize("card", [MODEL, with_draft(PLAIN, SEPARATE)], ids=["own", "separate"])
+@pytest.mark.parametrize("free_mib", [(300,), (120, 120)], ids=["whole", "split"])
+def test_the_last_stage_is_counted_with_the_head_and_the_embedding(card: ModelCard, free_mib: tuple[int, ...]):
+    nodes = mesh(*free_mib)
+    chosen = best(nodes, card)
+    placement = chosen.placement
+    assert placement.mtp
+    assert f"MTP head on {placement.seats[-1].node_id}" in chosen.reason
+    for index, (seat, memory) in enumerate(zip(placement.seats, chosen.memory, strict=True)):
+        node = nodes.by_id[seat.node_id]
+        plain = seat_memory(PLAIN, placement, index, node, PREFILL_CHUNK_TOKENS)
+        is_last = seat.end == card.layer_count
+        assert memory.weight_bytes - plain.weight_bytes == is_last * (24 if index else 20) * MIB
+        assert (memory.cache_bytes > plain.cache_bytes) == is_last
+        counted = RangeNeeds.of(card, 256, 1, node.arithmetic, PREFILL_CHUNK_TOKENS)
+        assert counted.need(seat.start, seat.end) == memory.need_bytes
+
+
+@pytest.mark.parametrize("free_mib", [(170,), (170, 100), (90, 90)], ids=["alone", "beside another node", "split"])
+def test_a_head_takes_no_further_node_and_never_prevents_a_plan(free_mib: tuple[int, ...]):
+    chosen = best(mesh(*free_mib))
+    assert chosen == best(mesh(*free_mib), PLAIN)
+    assert not chosen.placement.mtp
+
+
+@pytest.mark.parametrize("without", [0, 1])
+def test_every_node_of_a_placement_must_use_heads(without: int):
+    assert not best(mesh(120, 120, without=without)).placement.mtp
+
+
+def test_a_posted_placement_keeps_its_head_if_the_memory_allows():
+    posted = placement_from_json(placement_to_json(best(mesh(300)).placement))
+    verdicts = [validate_placement(posted, mesh(free), MODEL) for free in (300, 170)]
+    assert [each.placement.mtp for each in verdicts if isinstance(each, Plan)] == [True, False]
+    assert "mtp" not in placement_to_json(best(mesh(170)).placement)
+
+
+def test_a_draft_model_takes_the_place_of_the_head():
+    placement = best(mesh(300), with_draft(MODEL, SMALL)).placement
+    assert (placement.draft, placement.mtp) == (SMALL.model_id, False)
+
+
+def test_a_separate_head_needs_its_model():
+    (refusal,) = plan(mesh(300), SEPARATE, WORKLOAD, Constraints()).refusals
+    assert "--draft phantom/small" in refusal.explanation
+    for other in (replace(PLAIN, model_type="other"), replace(PLAIN, hidden_size=8)):
+        with pytest.raises(BadInput, match="head of another model"):
+            with_draft(other, SEPARATE)
