@@ -16,7 +16,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide
-from meshinfer.wire.records import LOWEST_LOGPROB
+from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts
 from meshinfer.wire.requests import FinishReason, Generated, Waiting
 
 
@@ -133,6 +133,8 @@ class Timing:
     ended_at: float = 0.0
     node_names: tuple[str, ...] = ()
     """The names of `node_ids`."""
+    drafts: DraftCounts | None = None
+    """None without speculative decoding."""
 
 
 AnswerEnd = FinishReason | Literal["tool_calls"]

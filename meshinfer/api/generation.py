@@ -35,7 +35,7 @@ from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
-from meshinfer.wire.records import Sampling
+from meshinfer.wire.records import DraftCounts, Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
@@ -254,6 +254,7 @@ class Generation:
         first_token_at: float | None = None
         token_times = list[float]()
         node_ids: tuple[NodeId, ...] = ()
+        drafts: DraftCounts | None = None
         with self._metrics.session() as clock:
             async with self._backend.generate(request) as events:
                 while True:
@@ -264,6 +265,8 @@ class Generation:
                             clock.token()
                             first_token_at = first_token_at or trio.current_time()
                             self._completion_tokens += 1
+                            if event.drafts:
+                                drafts = event.drafts + (drafts or DraftCounts())
                             if index % self.ask.choices == 0:  # further choices have the same prompt
                                 self._cached_tokens += event.cached_tokens
                             if self.ask.exact_prompt:
@@ -288,7 +291,7 @@ class Generation:
             # After the session has ended, so that its memory is free before the client sends its next request.
             ended_at = trio.current_time()
             times = loaded_at, first_token_at or ended_at, ended_at
-            timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids))
+            timing = Timing(started_at, tuple(token_times), node_ids, *times, self._names_of(node_ids), drafts)
             await report.send(Ended(index, reason, answer.stop, timing))
 
     def _names_of(self, node_ids: tuple[NodeId, ...]) -> tuple[str, ...]:

@@ -54,6 +54,8 @@ class Answer:
     """The oldest messages, which did not fit into the context."""
     has_max_tokens: bool = True
     """The request limited the response's length. Otherwise only the context does."""
+    draft_tokens: dict[str, int] = field(default_factory=dict[str, int])
+    """The counts of speculative decoding, as the API reports them. Empty without it."""
 
     def add(self, text: str, finish_reason: str) -> None:
         """Add text or the end of the response. The end has no text, but the stop token counts for the times."""
@@ -66,6 +68,7 @@ class Answer:
         """Add one event of a stream, and return its text and its reasoning."""
         if usage := chunk.get("usage"):
             self.prompt_tokens, self.completion_tokens = usage["prompt_tokens"], usage["completion_tokens"]
+        self.draft_tokens = chunk.get("draft_tokens") or self.draft_tokens
         text = reasoning = finish_reason = ""
         for choice in chunk.get("choices", []):
             text += choice.get("text") or choice.get("delta", {}).get("content") or ""
@@ -92,6 +95,9 @@ class Answer:
         ]
         if self.tokens_per_second:
             parts.append(f"then {self.tokens_per_second:.1f} tokens/s")
+        if drafts := self.draft_tokens:
+            source = " (MTP)" if drafts["proposed_by_mtp"] else ""
+            parts.append(f"{drafts['accepted']} of {drafts['proposed']} draft tokens accepted{source}")
         if self.finish_reason == "length":
             parts.append("cut at --max-tokens" if self.has_max_tokens else "cut at the end of the context")
         return " · ".join(parts)
@@ -106,6 +112,7 @@ class Answer:
             "ttft_seconds": round(self.ttft_seconds, 4),
             "tokens_per_second": round(self.tokens_per_second, 2),
             "dropped_messages": self.dropped_messages,
+            **({"draft_tokens": self.draft_tokens} if self.draft_tokens else {}),
         }
 
 

@@ -17,7 +17,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, find_engine, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
-from meshinfer.wire.records import GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
+from meshinfer.wire.records import DraftCounts, GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepControl
 
 SendRecord = Callable[[str, RunnerRecord], bool]
@@ -36,6 +36,8 @@ class _Session:
     """All its tokens so far if its penalties need them, else empty."""
     cached_tokens: int | None = None
     """Tokens that were in the caches of all stages before its first step; None until then."""
+    head_drafts: tuple[int, ...] = ()
+    """What the MTP head has proposed after its latest token."""
 
     @property
     def key(self) -> Key:
@@ -76,6 +78,10 @@ class LastStage:
     def start_of(self, number: int) -> SessionStart | None:
         """None if the session has ended."""
         return session.start if (session := self._sessions.get(number)) else None
+
+    def head_proposed(self, number: int, tokens: tuple[int, ...]) -> None:
+        """Record draft tokens of the MTP head, for the statistics of a running session."""
+        self._sessions[number].head_drafts = tokens
 
     def use_grammar(self, origin: str, record: UseGrammar) -> None:
         """Prepare a grammar for a session that `origin` will open when it hears that the grammar is ready."""
@@ -159,12 +165,16 @@ class LastStage:
         seen = row.seen
         at_once = self._sampler.waits_for_device and not row.start.has_grammar
         samples = self._sample_at_once(row, logits) if at_once else None
+        proposed = len(token_ids) - 1
+        by_head = proposed if tuple(token_ids[1:]) == row.head_drafts[:proposed] else 0
         for index in range(len(token_ids)):
             row.seen = seen[: len(seen) - len(token_ids) + index + 1]
             sample = samples[index] if samples else self._sample([row], logits[index : index + 1])[0]
-            token = self._emit(row, sample)
+            is_accepted = index < proposed and isinstance(sample, Sample) and sample.token_id == token_ids[index + 1]
+            counts = DraftCounts(0 if index else proposed, int(is_accepted), 0 if index else by_head)
+            token = self._emit(row, sample, counts)
             yield token
-            if token.finish or index + 1 == len(token_ids) or token_ids[index + 1] != token.token_id:
+            if token.finish or not is_accepted:
                 return
 
     def _sample_at_once(self, row: _Session, logits: Array) -> list[Sample] | None:
@@ -231,7 +241,9 @@ class LastStage:
         self.cancel(origin, session_id)
         self._send(origin, SessionFailed(session_id, error.code, str(error)[:2048]))
 
-    def _emit(self, session: _Session, sample: Sample | MeshinferError) -> SampledToken:
+    def _emit(
+        self, session: _Session, sample: Sample | MeshinferError, drafts: DraftCounts | None = None
+    ) -> SampledToken:
         start = session.start
         if isinstance(sample, MeshinferError):
             self._fail(session.key, sample)
@@ -245,8 +257,16 @@ class LastStage:
         # Report no cache hits on resume: the cache may be this session's.
         cached_tokens = (session.cached_tokens or 0) if session.index == 0 and not start.resumed else 0
         token = Token(
-            start.session_id, session.index, sample.token_id, finish, sample.logprob, sample.top_logprobs, cached_tokens
+            start.session_id,
+            session.index,
+            sample.token_id,
+            finish,
+            sample.logprob,
+            sample.top_logprobs,
+            cached_tokens,
+            drafts,
         )
+        session.head_drafts = ()
         session.index += 1
         self.tokens += 1
         was_sent = self._send(start.origin, token)

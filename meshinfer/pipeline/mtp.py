@@ -106,4 +106,5 @@ def with_draft_tokens(
         drafted = head.propose(tokens, most, how, start.stop_token_ids) if most > 0 else []
     except MeshinferError:
         return answer
+    last_stage.head_proposed(session, tuple(drafted))
     return replace(answer, draft_tokens=tuple(drafted), draft_seconds=time.perf_counter() - began)

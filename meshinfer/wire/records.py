@@ -157,6 +157,21 @@ class Prefilled:
 
 
 @dataclass(frozen=True, slots=True)
+class DraftCounts:
+    """Numbers of draft tokens of speculative decoding."""
+
+    proposed: Position = 0
+    accepted: Position = 0
+    proposed_by_mtp: Position = 0
+    """Those of `proposed` that came from an MTP head."""
+
+    def __add__(self, other: DraftCounts) -> DraftCounts:
+        return DraftCounts(
+            self.proposed + other.proposed, self.accepted + other.accepted, self.proposed_by_mtp + other.proposed_by_mtp
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class Token:
     """Last stage → origin: one sampled token."""
 
@@ -170,6 +185,8 @@ class Token:
     top_logprobs: Annotated[tuple[tuple[TokenId, Logprob], ...], sized(0, 20)] = ()
     cached_tokens: Position = 0
     """With the first token: how many tokens of the prompt no stage had to compute."""
+    drafts: DraftCounts | None = None
+    """In a speculative step: what this token adds to the session's counts."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Literal
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Workload
-from meshinfer.wire.records import PromptOutline, Sampling
+from meshinfer.wire.records import DraftCounts, PromptOutline, Sampling
 
 FinishReason = Literal["stop", "length"]
 
@@ -65,6 +65,8 @@ class Generated:
     """With the first token: how many tokens of the prompt did not have to be computed."""
     node_ids: tuple[NodeId, ...] = field(default=(), compare=False)
     """The nodes that computed it, in pipeline order."""
+    drafts: DraftCounts | None = field(default=None, compare=False)
+    """See `Token.drafts`."""
 
 
 @dataclass(frozen=True, slots=True)

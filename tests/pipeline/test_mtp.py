@@ -14,12 +14,12 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS, DraftLength
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.prompt_lookup import PromptLookup
-from meshinfer.wire.records import Sampling
+from meshinfer.wire.records import DraftCounts, Sampling, Token
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests.engine.mlx.mtp_kit import CONFIGS, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
-from tests.pipeline.resume_kit import wanted
+from tests.pipeline.resume_kit import Origin, wanted
 
 GREEDY = Sampling(seed=0, temperature=0)
 SEEDED = Sampling(seed=7, temperature=0.8, top_p=0.95)
@@ -110,6 +110,21 @@ def test_a_session_drafts_when_the_others_have_ended(models: Models):
     pipeline = Pipeline(models(), THREE_STAGES, mtp=True)
     assert pipeline.run(*records) == Pipeline(models(), ()).run(*records)
     assert any(step.has_draft_tokens for step in pipeline.steps)
+
+
+@pytest.mark.usefixtures("three_drafts")
+def test_the_origin_learns_the_numbers_of_draft_tokens(models: Models, monkeypatch: pytest.MonkeyPatch):
+    hear, counts = Origin.hear, list[DraftCounts]()
+
+    def counting(origin: Origin, peer: str, record: Token) -> bool:
+        counts.append(record.drafts or DraftCounts())
+        return hear(origin, peer, record)
+
+    monkeypatch.setattr(Origin, "hear", counting)
+    pipeline = Pipeline(models(), THREE_STAGES, mtp=True)
+    pipeline.run(wanted(1, PROMPT, 30, SEEDED))
+    proposed = sum(step.rows[0][2] - 1 for step in pipeline.steps if step.samples)
+    assert sum(counts, DraftCounts()) == DraftCounts(proposed, 30 - decode_steps(pipeline), proposed)
 
 
 @pytest.mark.usefixtures("three_drafts")

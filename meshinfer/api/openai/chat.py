@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Annotated, Any, Literal
 
 from msgspec import Raw
@@ -244,7 +244,7 @@ class ChatDialect(OpenAiDialect):
 
     def ended(self, ended: Ended) -> bytes:
         roles = self._roles()
-        self._head |= _nodes(ended.timing)  # from here on, so that the last chunk has them with and without usage
+        self._head |= _statistics(ended.timing)  # from here on, so that the last chunk has them with and without usage
         return roles + self._chunk(ended.index, {}, reason=self._reason(ended.reason))
 
     # --- whole ----------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ class ChatDialect(OpenAiDialect):
             logprobs = self._logprobs(choice.delta, model, empty=True)
             reason = self._reason(choice.reason)
             out.append({"index": index, "message": message, "logprobs": logprobs, "finish_reason": reason})
-        ours = {**self._dropped(usage), **_nodes(choices[0].timing)}
+        ours = {**self._dropped(usage), **_statistics(choices[0].timing)}
         return to_json({**self._head, "object": "chat.completion", "choices": out, "usage": usage_json(usage), **ours})
 
     # --- parts ----------------------------------------------------------------------------------
@@ -315,8 +315,9 @@ class ChatDialect(OpenAiDialect):
         return {"content": [Raw(to_json(token_logprob(token, model))) for token in delta.tokens], "refusal": None}
 
 
-def _nodes(timing: Timing) -> dict[str, Any]:
-    return {"nodes": timing.node_names} if timing.node_names else {}
+def _statistics(timing: Timing) -> dict[str, Any]:
+    nodes = {"nodes": timing.node_names} if timing.node_names else {}
+    return nodes | ({"draft_tokens": asdict(timing.drafts)} if timing.drafts else {})
 
 
 def _template_arguments(body: ChatBody) -> dict[str, Any]:

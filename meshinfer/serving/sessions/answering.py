@@ -291,7 +291,7 @@ class Answering:
                     nodes = instance.placement.node_ids if instance else ()
                     logprobs = record.logprob, record.top_logprobs
                     await self.events.send(
-                        Generated(record.index, record.token_id, *logprobs, record.cached_tokens, nodes)
+                        Generated(record.index, record.token_id, *logprobs, record.cached_tokens, nodes, record.drafts)
                     )
                     return record.finish
         return ""

@@ -85,6 +85,28 @@ def write_checkpoint(directory: Path, name: str, *, bits: int = 0, predicts: boo
     return directory
 
 
+def add_tokenizer(directory: Path) -> Path:
+    """Make a checkpoint a complete model. Token n is the word `wn`, and a chat is its last message."""
+    words = {"type": "WordLevel", "vocab": {f"w{n}": n for n in range(VOCABULARY)}, "unk_token": "w0"}
+    tokenizer = {"version": "1.0", "pre_tokenizer": {"type": "WhitespaceSplit"}, "model": words}
+    (directory / "tokenizer.json").write_text(json.dumps(tokenizer))
+    (directory / "tokenizer_config.json").write_text(json.dumps({"chat_template": "{{ messages[-1].content }}"}))
+    return directory
+
+
+def separate_head(model: Path, directory: Path) -> Path:
+    """Move the head of a converted Qwen 3.5 to a repository of its own, as mlx-vlm publishes heads."""
+    loaded: Any = mx.load(str(model / "model.safetensors"))
+    mx.eval(loaded)
+    head = {name.partition("mtp.")[2]: loaded.pop(name) for name in list(loaded) if "mtp." in name}
+    directory.mkdir()
+    for place, tensors in ((model, loaded), (directory, head)):
+        mx.save_safetensors(str(place / "model.safetensors"), tensors, {"format": "mlx"})
+    config = json.loads((model / "config.json").read_text()) | {"model_type": "qwen3_5_mtp"}
+    (directory / "config.json").write_text(json.dumps(config))
+    return directory
+
+
 def _random_model(config: dict[str, Any]) -> Any:
     module = importlib.import_module(f"mlx_lm.models.{config['model_type']}")
     return module.Model(module.ModelArgs.from_dict(config))
