@@ -317,7 +317,7 @@ class MicroBatches:
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
 
     def _look_up(self, lookup: PromptLookup) -> Sequence[int]:
-        return () if self.lookup_budget.is_paused else lookup.guess()
+        return draft[: self.lookup_budget.most_tokens] if (draft := lookup.guess()) else ()
 
     def _may_draft(self, batch: _MicroBatch) -> bool:
         verifying = [each for each in self._micro_batches if each.is_verifying]

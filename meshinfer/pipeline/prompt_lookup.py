@@ -22,8 +22,10 @@ MOST_GUESSED = 15
 """With the next token this is a step of 16, which takes a CPU five times as long as a step with one."""
 MOST_LOSS = 0.02
 """The share of the decode time that prompt lookup may lose. With more, its pauses are shorter."""
-MOST_CREDIT_STEPS = 3.0
-"""It may lose the time of this many steps before it pauses. With more, it notices later that a text has changed."""
+FREE_CREDIT_STEPS = 1.0
+"""Without having gained anything, it may lose the time of this many steps at once. With more, short answers lose more."""
+MOST_CREDIT_STEPS = 16.0
+"""Gains count up to this many steps. With more, it notices later that a text has changed."""
 _ASSUMED_COST = 0.25
 """Of a rejection, until steps without draft tokens and rollbacks are measured. It leads to a pause, which measures them."""
 
@@ -31,16 +33,21 @@ _ASSUMED_COST = 0.25
 class LookupBudget:
     """Whether prompt lookup pays on a pipeline: a token bucket, in units of the time of a step with one token.
 
-    Each accepted draft token earns one step. Draft tokens and rollbacks cost their measured time.
+    Each accepted draft token earns one step. Draft tokens and rollbacks cost their measured time. A draft is only as long
+    as the credit allows, so that one rejection causes no long pause.
     """
 
     def __init__(self) -> None:
         self._times = StepTimes()
-        self._credit = MOST_CREDIT_STEPS
+        self._credit = FREE_CREDIT_STEPS
 
     @property
-    def is_paused(self) -> bool:
-        return self._credit < 0
+    def most_tokens(self) -> int:
+        """The number of draft tokens that the next step may have."""
+        if self._credit < 0:
+            return 0
+        plain, each = self._times.plain_seconds, self._times.added_seconds(1, 0)
+        return 1 + int(min(self._credit * plain / each, MOST_GUESSED)) if plain and each else MOST_GUESSED
 
     def step_took(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
         """A step of a session that runs alone was answered after that time."""
@@ -51,7 +58,8 @@ class LookupBudget:
         plain, is_rejected = self._times.plain_seconds, accepted < draft_tokens
         cost = self._times.added_seconds(draft_tokens, is_rejected) / plain if plain else _ASSUMED_COST * is_rejected
         cost = min(cost, 1 + draft_tokens)  # a slower step was an outlier, such as one that compiled a kernel
-        self._credit = min(MOST_CREDIT_STEPS, self._credit + MOST_LOSS + accepted - cost)
+        allowance = MOST_LOSS if self._credit < FREE_CREDIT_STEPS else 0.0
+        self._credit = min(MOST_CREDIT_STEPS, self._credit + allowance + accepted - cost)
 
 
 class PromptLookup:

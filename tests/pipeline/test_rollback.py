@@ -57,7 +57,7 @@ def draft_partly_right(
         return [] if right < 0 else [(token + (n >= right)) % VOCABULARY for n, token in enumerate(following)]
 
     monkeypatch.setattr(PromptLookup, "guess", guess)
-    monkeypatch.setattr(LookupBudget, "is_paused", False)
+    monkeypatch.setattr(LookupBudget, "most_tokens", 4)
 
 
 def announced(pipeline: FragilePipeline, micro_batches: int = 3) -> FragilePipeline:
@@ -206,7 +206,7 @@ def lookup_speed(acceptance: float, further: float, rollback: float) -> float:
     budget, rng = LookupBudget(), random.Random(1)
     tokens, seconds, is_rejected = 0, 0.0, False
     for step in range(3000):
-        count = 2 if step % 3 and not budget.is_paused else 0
+        count = min(2, budget.most_tokens) if step % 3 else 0
         right = next((n for n in range(count) if rng.random() >= acceptance), count)
         took = 1 + further * count + rollback * is_rejected
         budget.step_took(count, took, after_rollback=is_rejected)
@@ -219,6 +219,18 @@ def test_prompt_lookup_pauses_where_it_loses_time():
     assert lookup_speed(0.0, 0.3, 0.2) > 0.97
     assert lookup_speed(0.3, 0.0, 1.0) > 0.95, "the rollback counts"
     assert lookup_speed(0.9, 0.3, 0.2) > 1.4
+
+
+def test_a_long_draft_that_is_rejected_does_not_end_the_copying():
+    budget = LookupBudget()
+    for draft_tokens in (0, 0, 1, 3, 7):
+        budget.step_took(draft_tokens, 1 + 0.5 * draft_tokens, after_rollback=False)
+        budget.answered(draft_tokens, draft_tokens)
+    assert budget.most_tokens > 7
+    budget.answered(budget.most_tokens, 0)
+    for _ in range(25):
+        budget.answered(0, 0)
+    assert budget.most_tokens > 0
 
 
 def test_a_slow_rollback_pauses_the_draft_model():
