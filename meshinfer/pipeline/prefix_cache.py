@@ -190,6 +190,11 @@ class SessionTable(Generic[_Cache]):
         return len(self._kept)
 
     @property
+    def entries(self) -> Sequence[KeptCaches[_Cache]]:
+        """The entries of the prefix cache."""
+        return tuple(self._kept)
+
+    @property
     def size_bytes(self) -> int:
         """Size of the prefix cache, all snapshots and all replay logs."""
         logs = sum(trace.log.size_bytes for trace in self._running.values() if trace.log)
