@@ -175,7 +175,9 @@ class ExactStage(PipelineStage):
         self.outputs = _DIGESTS if seat.end < placement.layer_count else ()
         self.cache_sizes = [CacheSize(_LAYER_BYTES, state_bytes=_STATE_BYTES * is_recurrent) for _ in self._layers]
         self.needs_snapshots, self.is_rank = is_recurrent, seat.ranks > 1
-        self.can_speculate, self.leads = not is_recurrent, seat.rank == 0
+        self.can_speculate, self.is_truncatable, self.leads = True, not is_recurrent, seat.rank == 0
+        self._verified: StepControl | None = None
+        """The latest speculative step, while a recurrent state can be rolled back."""
         super().__init__(
             max_rows=placement.concurrency, max_tokens=max_step_tokens(load), context_tokens=placement.context_tokens
         )
@@ -196,6 +198,10 @@ class ExactStage(PipelineStage):
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
         size = tokens.size
+        if control.has_draft_tokens and not self.is_truncatable:
+            self._verified = control
+        elif self._verified and self._verified.cache == control.cache:
+            self._verified = None
         assert self.least_of_ranks(size) == size, "the ranks of a tensor group compute different steps"
         rows: list[list[int]] = []
         for row, ((number, _, count), ids) in enumerate(zip(control.rows, tokens.tolist(), strict=True)):
@@ -232,13 +238,31 @@ class ExactStage(PipelineStage):
         self._caches[session].shorten(length)
 
     def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> Mapping[int, _Cache]:
-        del lengths
+        for operation in () if self.is_truncatable else control.operations:
+            is_verified = self._verified and self._verified.cache in (operation.cache, *operation.sources)
+            if operation.kind == "trim":
+                assert is_verified, "a rollback does not follow its step"
+                self._roll_back(operation.rows[0], lengths)
+            elif is_verified:
+                self._verified = None
         ended = {number: self._caches.pop(number) for number in control.ended if number in self._caches}
         return {number: cache for number, cache in ended.items() if number in keep}
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, _Cache]:
+        lengths = dict(lengths)
+        if self._verified:
+            self._roll_back(self._verified.rows[0][2] - 1, lengths)
         caches, self._caches = self._caches, {}
         return {number: cache for number, cache in caches.items() if lengths.get(number) == cache.length > 0}
+
+    def _roll_back(self, count: int, lengths: dict[int, int]) -> None:
+        assert self._verified is not None
+        ((session, _, tokens),), self._verified = self._verified.rows, None
+        assert 0 < count < tokens
+        cache = self._caches[session]
+        del cache.tokens[-count:], cache.digests[-count:]
+        if session in lengths:
+            lengths[session] -= count
 
     def copy_cache(self, session: int, length: int) -> _Cache | None:
         cache = self._caches.get(session)

@@ -22,6 +22,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.mtp import with_draft_tokens
+from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
@@ -253,6 +254,18 @@ def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Mod
     pipeline.run(wanted(1, PROMPT, 5, GREEDY))
     assert pipeline.run(wanted(2, other, 5, GREEDY)) == [model.greedy(other, 5)]
     assert list(pipeline.origin.cached.values()) == [36]
+
+
+@pytest.mark.parametrize("name", SUBJECTS)
+def test_a_recurrent_state_is_rolled_back_also_at_a_failover(name: str, tmp_path: Path, monkeypatch: Any):
+    subject = WITH_STATE[name]
+    model = Model(subject, subject.write_model(tmp_path / "model"))
+    text = [*PROMPT, *model.greedy(PROMPT, 12)]
+    monkeypatch.setattr(PromptLookup, "guess", lambda self: [text[len(self.tokens)], 0, 0])
+    pipeline = Pipeline(model)
+    pipeline.run(wanted(1, PROMPT, 12, GREEDY), until=lambda: sum(s.has_draft_tokens for s in pipeline.steps) == 3)
+    assert pipeline.fail_over(1) == [text[len(PROMPT) :]]
+    assert pipeline.stages[0].recomputed_tokens <= 1
 
 
 @pytest.mark.parametrize("name", SUBJECTS)
