@@ -119,6 +119,7 @@ class Pipeline:
         placement = Placement(
             ModelId("tiny"), "digest", model.layers, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots, mtp=mtp
         )
+        placement = replace(placement, kv_cache="f32")  # as in the reference; 16 bits can turn a near tie
         path = str(model.directory)
         self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", 8, 0, draft_path=path if drafts else "")
         self._load = replace(self._load, in_flight=StepsInFlight(len(seats), len(seats), rolls_back=True))
