@@ -17,8 +17,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import accumulate
 
-from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS, LayerCard, ModelCard, with_kv_format
+from meshinfer.planning.model_card import (
+    CACHE_BLOCK_TOKENS,
+    MTP_WINDOW_TOKENS,
+    STATE_ELEMENT_BYTES,
+    LayerCard,
+    ModelCard,
+    with_kv_format,
+)
 from meshinfer.planning.plan import SeatMemory
+from meshinfer.planning.work import recurrence_of
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import Placement
@@ -40,6 +48,13 @@ SAVED_STATES = 1
 # but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads mean more of them.
 ASSUMED_MLP_RATIO = 4
 ASSUMED_HEAD_WIDTH = 64
+ASSUMED_CHANNEL_RATIO = 3
+"""Channels of a convolution per element of the hidden size: 2 to 3 in Qwen 3.5 and Nemotron-H."""
+
+_CONVOLUTION_ARRAYS = {"delta": (4, 13), "ssm": (6, 9), "conv": (5, 8), "scan": (12, 12)}
+"""By recurrence: what a layer holds per token, in arrays as wide as its convolution, with the CPU kernels and without."""
+_SSM_BLOCK_TOKENS, _SSM_MATRICES = 256, 8
+"""Without the CPU kernels, mlx-lm computes Mamba 2 in blocks, with this many matrices of tokens by tokens for each head."""
 
 _FUSED_HEAD_WIDTHS = frozenset({64, 80, 96, 128})
 """Widths of heads for which both Metal and CUDA have a fused kernel for prefill. CUDA's also needs 16-bit floats."""
@@ -182,6 +197,7 @@ def activation_bytes(
       Beyond the context, the first stage makes chunks smaller (`pipeline.chunk_size`);
     - the second copy of a cache.
 
+    A recurrent layer may need more than MLP and attention (`_recurrent_bytes`).
     Attention that cannot read a KV cache as it is stored also holds one layer's keys and values in the engine's type.
 
     Decoding needs less, unless a GPU samples a large vocabulary for many sessions. Logits are computed for the
@@ -195,18 +211,19 @@ def activation_bytes(
     growth = max(
         card.cache_bytes(index, index + 1, context_tokens, concurrency, arithmetic) for index in distinct.values()
     )
+    recurrent = max(_recurrent_bytes(card, card.layers[index], arithmetic, chunk) for index in distinct.values())
     if arithmetic is Arithmetic.FLOAT32_OVER_STORED and card.prefill_elements_per_token:
         elements = card.prefill_elements_per_token
         if has_only_last_layer:
             elements = min(elements, 2 * card.hidden_size + card.layers[-1].kv_elements_per_token)
-        peak = max(elements * chunk * element, growth)
+        peak = max(elements * chunk * element, growth, recurrent)
     else:
         inner = card.intermediate_size or ASSUMED_MLP_RATIO * card.hidden_size
         heads = card.attention_heads or -(-card.hidden_size // ASSUMED_HEAD_WIDTH)
         # A GPU queues the next operations before it frees the inputs of one, so masked and unmasked scores coexist.
         copies = 0 if fuses_attention(card, arithmetic) else 1 if arithmetic.converts_weights else 2
         scores = copies * heads * chunk * context_tokens * element
-        peak = (8 * card.hidden_size + 4 * inner) * chunk * element + scores + growth
+        peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
     if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
         decoded = with_kv_format(card, "f32")
         peak += max(
@@ -217,6 +234,21 @@ def activation_bytes(
     logits = 4 * card.vocab_size * concurrency
     # Plus 10 % for allocator rounding, norms and rotary tables, which the sum leaves out.
     return (peak + logits) * 11 // 10
+
+
+def _recurrent_bytes(card: ModelCard, layer: LayerCard, arithmetic: Arithmetic, chunk_tokens: int) -> int:
+    """Peak of a prefill chunk in the recurrent part of a layer, with the new state."""
+    name = recurrence_of(layer)
+    if name not in _CONVOLUTION_ARRAYS:
+        return 0
+    channels = layer.convolution_channels or (1 if name == "conv" else ASSUMED_CHANNEL_RATIO) * card.hidden_size
+    arrays = _CONVOLUTION_ARRAYS[name][not arithmetic.has_kernels]
+    size = (arrays * channels + 2 * card.hidden_size) * chunk_tokens * card.element_bytes(arithmetic)
+    floats = layer.state_elements * (1 + chunk_tokens if name == "scan" else 1)  # MLX computes a loop's outputs last
+    if name == "ssm" and not arithmetic.has_kernels:
+        heads = layer.state_heads or channels // ASSUMED_HEAD_WIDTH
+        floats += _SSM_MATRICES * heads * min(chunk_tokens, _SSM_BLOCK_TOKENS) ** 2
+    return size + STATE_ELEMENT_BYTES * floats
 
 
 def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:

@@ -75,6 +75,10 @@ class LayerCard:
     state, and in cards of earlier releases."""
     shared_kv_elements_per_token: Count = 0
     """Keys and values that it reads from the cache of an earlier layer. `kv_tokens_limit` is then that layer's."""
+    convolution_channels: Count = 0
+    """Elements per token that its short convolutions get. 0: none, or not known."""
+    state_heads: Count = 0
+    """Heads of a state that is a matrix for each of them."""
 
 
 @dataclass(frozen=True, slots=True)

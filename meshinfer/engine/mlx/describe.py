@@ -370,6 +370,7 @@ def _layer_cards(
         # Some layers get keys and values as arguments (Gemma 4): those of the latest layer with the same kind of attention.
         if not isinstance(layer, Block) and (kind := _attention_kind(layer)):
             seen = latest[kind] = seen if seen.per_token else latest.get(kind, seen)
+        states = [state for index in new for state in _states(cache[index])]
         work = _work(layer, _visited_experts(text), conversions)
         cards.append(
             LayerCard(
@@ -384,6 +385,8 @@ def _layer_cards(
                 experts_per_token=work.experts_per_token,
                 expert=work.expert,
                 recurrence=_recurrence(layer, [cache[index] for index in new]) if cost.state else "",
+                convolution_channels=sum(state.size // state.shape[-2] for state in states if _is_convolution(state)),
+                state_heads=sum(state.shape[1] for state in states if state.ndim == 4 and not _is_convolution(state)),
                 shared_kv_elements_per_token=seen.per_token - cost.per_token,
             )
         )
@@ -400,17 +403,23 @@ def _attention_kind(layer: nn.Module) -> tuple[object, ...]:
     return (queries[0][0], getattr(layer, "layer_type", None)) if queries else ()
 
 
+def _states(entry: Any) -> list[mx.array]:
+    """The arrays of the recurrent states in an entry of a cache."""
+    parts = entry.caches if isinstance(entry, caches.CacheList) else [entry]
+    return [array for part in parts if isinstance(part, caches.ArraysCache) for array in arrays_in(part.cache)]
+
+
+def _is_convolution(state: mx.array) -> bool:
+    return state.ndim >= 3 and 0 < state.shape[-2] < _WIDEST_CONVOLUTION
+
+
 def _recurrence(layer: nn.Module, own_caches: Sequence[Any]) -> str:
     """See `LayerCard.recurrence`. It follows from the shapes of the states, and from what the layer's code has imported."""
     if isinstance(own_caches[0], WrappedCache):
         return own_caches[0].elements.recurrence
-    parts = [
-        part for entry in own_caches for part in (entry.caches if isinstance(entry, caches.CacheList) else [entry])
-    ]
-    states = [array for part in parts if isinstance(part, caches.ArraysCache) for array in arrays_in(part.cache)]
-    if not states:
+    if not (states := [state for entry in own_caches for state in _states(entry)]):
         return "none"
-    states = [state for state in states if state.ndim < 3 or state.shape[-2] >= _WIDEST_CONVOLUTION]
+    states = [state for state in states if not _is_convolution(state)]
     if any(state.ndim == 4 for state in states):  # a matrix for each head
         classes = {base for module in layer.modules() for base in type(module).__mro__}
         names = {name for each in classes for name in getattr(sys.modules.get(each.__module__), "__dict__", ())}
@@ -454,13 +463,13 @@ def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, i
 
 
 def _prefill_elements(model: nn.Module, text: Mapping[str, Any], hidden: int) -> int:
-    """See `ModelCard.prefill_elements_per_token`. 0 for models with other layers than attention and an MLP.
+    """See `ModelCard.prefill_elements_per_token`. 0 for models with several caches in a layer.
 
     Measured peaks of Llama, Qwen3, Gemma 3 and a mixture of experts are at most 7 % below this: the MLP's inner width, its
     input and the residual stream, and for each chosen expert an output.
     """
     inner = _visited_width(text)
-    others = caches.ArraysCache | caches.CacheList | WrappedCache
+    others = caches.CacheList | WrappedCache
     if not inner or any(isinstance(entry, others) for entry in make_prompt_cache(model)):
         return 0
     operations = io.StringIO()

@@ -605,6 +605,9 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
         source = _with_keys_of(own, entry.ahead.before[place]) if entry.ahead else own
         taken = [source.extract(row) for row in rows]
         del source
+        for part in (part for single in taken for part in parts_of(single) if isinstance(part, caches.ArraysCache)):
+            # A view would hold the states of all rows.
+            part.cache = [None if array is None else mx.contiguous(array) for array in part.cache]
         mx.eval([array for single in taken for array in arrays_in(state_of(single))])
         # Layer by layer, so that at most one layer is in memory twice.
         if left:

@@ -27,6 +27,7 @@ from typing import Any
 
 import mlx.core as mx
 from mlx import nn
+from mlx.utils import tree_map
 from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import make_prompt_cache
 
@@ -53,6 +54,9 @@ _SUBMITTED_AFTER = (1, 4, 16)
 """Numbers of a stage's layers after which a step may be submitted so far. Each part keeps a GPU busy while Python builds the
 next one. Each further submission costs a command buffer."""
 
+_LEAST_CHUNK_TOKENS = 8
+"""Shorter steps hold little memory, and their graphs stay as small as possible."""
+
 
 class Stage:
     """Layers `[start, end)` of `model`. The stage changes the model, so nothing else may use it until `release`.
@@ -78,7 +82,10 @@ class Stage:
             raise NotSplittable("this model is a stage already", expected="a freshly loaded model")
         self.recurrences = Recurrences.probe(model)
         """None if its recurrent states cannot be rolled back. All layers are probed, so that all stages agree."""
+        cache = make_prompt_cache(model)
         for index, layer in enumerate(layers):
+            if start <= index < end and any(_states(cache[at]) for at in self.structure.layers[index].cache_indices):
+                self._classes.append((layer, override_call(layer, self._storing_states(index, type(layer).__call__))))
             if not start <= index < end:
                 self._classes.append((layer, override_call(layer, self._pass_through(index))))
             elif (index == start and not self.is_first) or (index == end - 1 and not self.is_last):
@@ -167,7 +174,7 @@ class Stage:
             advanced={id(entry) for entry in self.own_caches(cache)},
         )
         step = self._step
-        step.submits_early = submits_early
+        step.submits_early, step.cache = submits_early, cache
         try:
             with using_format(self.kv_format):
                 logits = self.model(tokens, cache=cache)
@@ -232,6 +239,30 @@ class Stage:
 
         return call
 
+    def _storing_states(self, index: int, original: Callable[..., Any]) -> Callable[..., Any]:
+        """A recurrent layer that stores its states before the next layer runs.
+
+        The state of a convolution is a slice of its input. Otherwise every layer would hold that input for a whole chunk,
+        until the step ends or, as a view, until the next one: 1 GB in Qwen3.5-27B.
+        """
+        indices = self.structure.layers[index].cache_indices
+
+        def call(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            outputs = original(layer, *args, **kwargs)
+            if self._step.length < _LEAST_CHUNK_TOKENS:
+                return outputs
+            states = [state for at in indices for state in _states(self._step.cache[at])]
+            for state in states:
+                state.cache = [array if array is None else mx.contiguous(array) for array in state.cache]
+            stored = [array for state in states for array in arrays_in(state.cache)]
+
+            def after_states(output: Any) -> Any:
+                return mx.depends(output, stored) if isinstance(output, mx.array) else output
+
+            return tree_map(after_states, outputs)
+
+        return call
+
     def _submitting(self, wanted: Sequence[int], original: Callable[..., Any]) -> Callable[..., Any]:
         def call(layer: nn.Module, *args: Any, **kwargs: Any) -> Any:
             outputs = original(layer, *args, **kwargs)
@@ -263,6 +294,7 @@ class _Step:
         self.batch, self.length = batch, length
         self.incoming = incoming
         self.submits_early = False
+        self.cache: Cache = []
         self.outgoing: tuple[mx.array, ...] = ()
         self.advanced = set(advanced)
         """Ids of the caches that the stage's layers advance themselves, and of the shadows that were advanced in this step.
@@ -290,6 +322,12 @@ def _kind(entry: Any) -> Any:
         return tuple(_kind(part) for part in entry.caches)
     sizes = tuple(getattr(entry, name, None) for name in ("max_size", "keep", "chunk_size", "group_size", "bits"))
     return (type(entry), sizes, len(entry.cache) if isinstance(entry, caches.ArraysCache) else None)
+
+
+def _states(entry: Any) -> list[Any]:
+    """The recurrent states in an entry of a cache."""
+    parts = entry.caches if isinstance(entry, caches.CacheList) else (entry,)
+    return [part for part in parts if isinstance(part, caches.ArraysCache)]
 
 
 def _both_float(one: mx.Dtype, other: mx.Dtype) -> bool:
