@@ -57,8 +57,7 @@ _conversion: ContextVar[_Conversion | None] = ContextVar("kv_conversion", defaul
 @contextmanager
 def using_format(kv_format: KvFormat) -> Generator[None]:
     """In this context, the caches of this thread store keys and values in `kv_format`."""
-    has_kernels = _has_library() and not uses_gpu_path()
-    before = _conversion.set(None if kv_format == "f32" else _Conversion(kv_format, has_kernels))
+    before = _conversion.set(None if kv_format == "f32" else _Conversion(kv_format, _uses_kernels()))
     try:
         yield
     finally:
@@ -100,6 +99,19 @@ def knows_formats(own: Any) -> bool:
     if isinstance(own, caches.CacheList):
         return all(map(knows_formats, own.caches))
     return isinstance(own, (*_CONVERTING, caches.ArraysCache))
+
+
+def narrow(held: Iterable[Any], kv_format: KvFormat) -> None:
+    """Convert caches from floats to `kv_format`. One by one, so that at most one is in memory twice."""
+    for part in held:
+        if isinstance(part, caches.CacheList):
+            narrow(part.caches, kv_format)
+        elif isinstance(part, _CONVERTING) and not part.empty():
+            stored: Any = part
+            stored.keys, stored.values = (
+                _encode(each, kv_format, _uses_kernels()) for each in (stored.keys, stored.values)
+            )
+            mx.eval(stored.keys, stored.values)
 
 
 def _encode(array: mx.array, kv_format: KvFormat, has_kernels: bool) -> mx.array:
@@ -149,6 +161,10 @@ def _in_groups(array: mx.array) -> list[mx.array]:
 @partial(mx.compile, shapeless=True)
 def _scaled(numbers: mx.array, scales: mx.array) -> mx.array:
     return numbers.astype(scales.dtype) * scales
+
+
+def _uses_kernels() -> bool:
+    return _has_library() and not uses_gpu_path()
 
 
 @cache

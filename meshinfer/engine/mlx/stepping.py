@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import mlx.core as mx
@@ -33,6 +34,7 @@ from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry, is_truncatable
 from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
+from meshinfer.engine.mlx.kv_format import narrow
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
@@ -48,7 +50,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.topology.activation_encoding import ActivationEncoding
-from meshinfer.topology.kv_format import KvFormat
+from meshinfer.topology.kv_format import KvFormat, largest_format
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.steps import StepControl
@@ -145,10 +147,17 @@ class Stepper(PipelineStage):
             self.draft.set_limit(context_tokens)
 
     def set_kv_format(self, kv_format: KvFormat) -> None:
-        """Take the KV format of an epoch, while no session runs. A prefix cache in another format is dropped."""
+        """Take the KV format of an epoch, while no session runs. The prefix cache is converted if that is smaller, else dropped."""
         if kv_format == self.stage.kv_format:
             return
-        self.clear()
+        if largest_format((kv_format, self.stage.kv_format)) == kv_format:
+            self.clear()
+        narrowed: dict[Any, MlxSnapshot] = {}  # entries share snapshots
+        for kept in self.sessions.entries:
+            narrow(kept.caches.distinct, kv_format)
+            for each in {*kept.snapshots.values()} - narrowed.keys():
+                narrowed[each] = _narrowed(each, kv_format)
+            kept.snapshots = {position: narrowed[each] for position, each in kept.snapshots.items()}
         self.stage.kv_format, self._layout, self.cache_sizes = kv_format, (), []
         if isinstance(self.draft, DraftModel):
             self.draft.set_kv_format(kv_format)
@@ -338,6 +347,12 @@ class Stepper(PipelineStage):
 def as_tensors(arrays: Sequence[mx.array]) -> tuple[Tensor, ...]:
     """Evaluated arrays as the tensors of a frame. Contiguous arrays are not copied."""
     return tuple(Tensor(spec_of(array), to_bytes(array)) for array in arrays)
+
+
+def _narrowed(snapshot: Any, kv_format: KvFormat) -> MlxSnapshot:
+    saved = [part for own in snapshot.parts for part in own if part is not None]
+    narrow(saved, kv_format)
+    return replace(snapshot, size_bytes=sum(part.nbytes for part in saved))
 
 
 def _sizes(cache: Any) -> list[CacheSize]:
