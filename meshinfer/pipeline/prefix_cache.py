@@ -310,10 +310,10 @@ class SessionTable(Generic[_Cache]):
         if (best := self.find(tokens)) is None:
             return None
         best.is_interrupted = False
-        self._kept.remove(best)
-        if best.usable_length(tokens) < len(best.tokens):  # another session may continue them as they are
-            self._kept.append(best)
+        if best.usable_length(tokens) < len(best.tokens):
+            # Another session may continue the entry. This is no use of it: the shared prefix will be in this session's entry.
             return best.copy()
+        self._kept.remove(best)
         return best
 
     def make_room(self, size_bytes: int) -> bool:

@@ -131,6 +131,7 @@ class Cluster:
         self.fabric = FakeFabric(self.network, speed)
         self.model = model or model_card(layer_bytes=(8 * MIB,) * 8)
         self.models = {card.model_id: card for card in (self.model, *others)}
+        self.fabric.recurrent_models = {card.model_id for card in self.models.values() if card.needs_snapshots}
         self.nodes: list[SimNode] = []
         """All nodes in the order of their start, including killed ones."""
         self._rng = rng

@@ -106,6 +106,8 @@ class FakeFabric:
         """Called after each stage's part of a step."""
         self.slowdowns: dict[NodeId, float] = {}
         """Factors on the duration of steps on throttled nodes."""
+        self.recurrent_models: set[str] = set()
+        """Ids of the models whose caches cannot be truncated."""
         self._listeners: dict[int, FakeRunner] = {}
         self._stopped: dict[NodeId, trio.Event] = {}
         """Stopped nodes, each with the event that is set when it resumes."""
@@ -388,7 +390,8 @@ class FakeRunner:
             self._say(Loading(tenth, 10, 1))
             thread.sleep(seconds / 10)
         self._say(Loaded(1000, 1000, seconds))
-        self._stage = TimedStage(load, lambda control, prompt_tokens: self._compute(load, control, prompt_tokens))
+        is_recurrent = load.placement.model_id in self._fabric.recurrent_models
+        self._stage = TimedStage(load, partial(self._compute, load), is_recurrent=is_recurrent)
         exchange: Any = partial(VirtualExchange, thread)
         while True:
             parts = self._stage, self._mailbox, self._counters, self._say

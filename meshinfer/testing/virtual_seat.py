@@ -161,8 +161,10 @@ class VirtualExchange:
 class TimedStage(ExactStage):
     """A stage that calls `compute` for each forward pass, with its control part and its number of prompt tokens."""
 
-    def __init__(self, load: LoadSeat, compute: Callable[[StepControl, int], None]) -> None:
-        super().__init__(load)
+    def __init__(
+        self, load: LoadSeat, compute: Callable[[StepControl, int], None], *, is_recurrent: bool = False
+    ) -> None:
+        super().__init__(load, is_recurrent=is_recurrent)
         self._spend = compute
         self._was_in_ring = False
 

@@ -116,6 +116,12 @@ def test_an_evicted_conversation_loses_its_end_before_its_system_prompt():
     assert cached(pipeline, prompt) == 40
 
 
+def test_earlier_turns_are_evicted_before_another_conversation():
+    pipeline, chats = Pipeline(MODEL, (), context=70), [text(100, 0), text(100, 1)]
+    assert [cached(pipeline, chat) for chat in chats] == [0, 0]
+    assert [cached(pipeline, [*chat, *text(10, 2)]) for chat in chats] == [99, 99]
+
+
 def test_sessions_share_a_snapshot_and_it_counts_once():
     pipeline, system = Pipeline(MODEL, ()), text(40, 0)
     (stage,) = pipeline.stages
@@ -125,7 +131,7 @@ def test_sessions_share_a_snapshot_and_it_counts_once():
     assert sessions.size_bytes == 2 * 54 * sessions.token_bytes + (2 + 3) * sessions.fixed_bytes
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_random_chats_with_failovers_keep_their_tokens_and_their_memory(seed: int):
     rng = random.Random(seed)
     pipeline = Pipeline(MODEL, (1, 5), context=rng.choice([50, 100]), snapshots=rng.choice([0, 3]))

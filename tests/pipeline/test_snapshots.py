@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
+from typing import Any
 
 import pytest
 
@@ -56,11 +57,11 @@ def assert_branches_hit(pipeline: FragilePipeline) -> None:
         assert cached >= 0.9 * shared_length(prompt[0], FIRST[0])
 
 
-def slow(*values: object) -> object:
-    return pytest.param(*values, marks=pytest.mark.slow)
+def slow(*values: object, **options: Any) -> Any:
+    return pytest.param(*values, marks=pytest.mark.slow, **options)
 
 
-@pytest.mark.parametrize("is_whole", [True, False], ids=["whole", "split"])
+@pytest.mark.parametrize("is_whole", [pytest.param(True, id="whole"), slow(False, id="split")])
 @pytest.mark.parametrize("name", [*FAMILIES, "llama4", *map(slow, OTHER_CACHES[1:])])
 def test_branches_of_a_chat_hit_the_prefix_cache(name: str, is_whole: bool):
     pipeline = FragilePipeline(name, is_whole=is_whole)
@@ -87,7 +88,7 @@ def test_a_replaced_stage_regains_the_snapshots_of_ended_sessions(
     assert_branches_hit(pipeline)
 
 
-@pytest.mark.parametrize("victim", range(3))
+@pytest.mark.parametrize("victim", [slow(0), 1, slow(2)])
 @pytest.mark.parametrize("name", ["lfm2", *(slow(name) for name in FAMILIES[:-1])])
 def test_a_replaced_stage_regains_the_snapshots_of_a_running_session(name: str, victim: int):
     pipeline = FragilePipeline(name, [Loss(11, victim, 1)])

@@ -2,6 +2,7 @@
 
     keys and values of all positions    not in the snapshot; truncated when it is restored
     sliding window, chunked attention   the tokens that later steps attend to
+    a layer of mlx-vlm                  all but the arrays that are only appended to
     recurrent state, any other class    all of it
 
 A snapshot shares its arrays with the cache where it can. A step replaces them in the cache, or copies before it writes.
@@ -18,9 +19,10 @@ from mlx_lm.models import cache as caches
 from meshinfer.engine.mlx.kv_cache import Entry, copy_of_cache, parts_of
 from meshinfer.engine.mlx.stage import state_of
 from meshinfer.engine.mlx.structure import arrays_in
+from meshinfer.engine.mlx.vlm.caches import WrappedCache
 
 _BY_POSITION = (caches.KVCache, caches.BatchKVCache, caches.QuantizedKVCache)
-"""Not their subclasses, which may have further state. Another class sets `is_by_position` if `trim` is exact at any length."""
+"""Not their subclasses, which may have further state."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -34,11 +36,8 @@ class MlxSnapshot:
 
     def restore(self, cache: Entry) -> None:
         for place, (own, saved) in enumerate(zip(cache.distinct, self.parts, strict=True)):
-            parts: list[Any] = []
-            for part, earlier in zip(parts_of(own), saved, strict=True):
-                if earlier is None:
-                    part.trim(cache.length - self.length)
-                parts.append(part if earlier is None else copy_of_cache(earlier))
+            pairs = zip(parts_of(own), saved, strict=True)
+            parts = [_restored(part, earlier, cache.length - self.length) for part, earlier in pairs]
             if isinstance(own, caches.CacheList):
                 own.caches = tuple(parts)
             else:
@@ -48,7 +47,7 @@ class MlxSnapshot:
 
 def needs_snapshots(cache: Any) -> bool:
     """Whether a layer's cache has a part that cannot be truncated to every length."""
-    return not all(_is_by_position(part) for part in parts_of(cache))
+    return any(type(part) not in _BY_POSITION for part in parts_of(cache))
 
 
 def take_snapshot(entry: Entry, length: int) -> MlxSnapshot:
@@ -59,14 +58,19 @@ def take_snapshot(entry: Entry, length: int) -> MlxSnapshot:
     return MlxSnapshot(length, parts, sum(part.nbytes for part in saved))
 
 
-def _is_by_position(part: Any) -> bool:
-    return type(part) in _BY_POSITION or getattr(part, "is_by_position", False)
+def _restored(part: Any, earlier: Any, later_tokens: int) -> Any:
+    if earlier is None:
+        part.trim(later_tokens)
+        return part
+    return earlier.restored(part) if isinstance(earlier, WrappedCache) else copy_of_cache(earlier)
 
 
 def _saved(part: Any, *, is_merged: bool) -> Any:
     """`mx.contiguous` copies a view of a much larger array, such as a prefill chunk's activations, and shares other arrays."""
-    if _is_by_position(part):
+    if type(part) in _BY_POSITION:
         return None
+    if isinstance(part, WrappedCache):
+        return part.snapshot()
     single: Any = part.extract(0) if is_merged else copy_of_cache(part)
     if isinstance(single, caches.ArraysCache):
         single.cache = [None if array is None else mx.contiguous(array) for array in single.cache]

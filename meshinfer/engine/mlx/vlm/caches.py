@@ -1,8 +1,8 @@
 """Presents the caches of one of mlx-vlm's layers to the engine as one cache of mlx-lm's kind.
 
-mlx-vlm has cache classes of its own: compressed keys, keys of an indexer, token histories. The engine does not look into them.
-It can copy such a cache and count its bytes, which is enough for snapshots in the prefix cache. It cannot truncate, merge or
-convert one, so these models run one session at a time, without speculative decoding and captured steps.
+mlx-vlm has cache classes of its own: compressed keys, keys of an indexer, token histories. The engine can copy such a cache and
+count its bytes, which is enough for snapshots in the prefix cache. It cannot truncate, merge or convert one, so these models
+run one session at a time, without speculative decoding and captured steps.
 """
 
 from __future__ import annotations
@@ -14,6 +14,24 @@ from typing import Any
 
 import mlx.core as mx
 from mlx_lm.models.cache import _BaseCache  # pyright: ignore[reportPrivateUsage] - its kinds share no public base
+
+
+_APPENDED = ("keys", "values", "index_keys", "index_position_ids", "index_block_keys", "pooled")
+"""Attributes whose arrays are only appended to, in a cache without a window. A snapshot needs no copy of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Prefix:
+    """Stands for an array whose content is still at the beginning of the later array."""
+
+    shape: tuple[int, ...]
+    filled: tuple[int, ...]
+    """The part of it that has content. The rest is zero, and some models read that."""
+
+    def of(self, later: mx.array) -> mx.array:
+        content = later[tuple(slice(size) for size in self.filled)]
+        padding = [(0, size - filled) for size, filled in zip(self.shape, self.filled, strict=True)]
+        return mx.contiguous(content) if self.filled == self.shape else mx.pad(content, padding)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +78,36 @@ class WrappedCache(_BaseCache):
         other = WrappedCache(_copied(self.inner), self.elements, self._views)
         other.offset, other.element_bytes = self.offset, self.element_bytes
         return other
+
+    def snapshot(self) -> WrappedCache:
+        """A copy without the arrays that are only appended to. It must be `restored` before a layer uses it."""
+        other = copy.copy(self)
+        for part in _parts(other.inner):
+            for name in () if getattr(part, "max_size", None) else _APPENDED:
+                if isinstance(array := vars(part).get(name), mx.array):
+                    shape = array.shape
+                    filled = (*shape[:2], part.offset, *shape[3:]) if name in ("keys", "values") else shape
+                    setattr(part, name, _Prefix(shape, filled))
+        return other
+
+    def restored(self, later: WrappedCache) -> WrappedCache:
+        """The cache of which this is a `snapshot`, from the same sequence's cache at a later position."""
+        other = copy.copy(self)
+        for part, later_part in zip(_parts(other.inner), _parts(later.inner), strict=True):
+            for name in _APPENDED:
+                if isinstance(prefix := vars(part).get(name), _Prefix):
+                    setattr(part, name, prefix.of(getattr(later_part, name)))
+        mx.eval(other.state)  # frees the later arrays, layer by layer
+        return other
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    """mlx-vlm's cache objects in nested lists."""
+    if isinstance(value, list | tuple):
+        for part in value:
+            yield from _parts(part)
+    elif value is not None:
+        yield value
 
 
 def _arrays(value: Any, views: Collection[str]) -> Iterator[mx.array]:
