@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from meshinfer.api.dialect import ExactPrompt, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
@@ -24,7 +24,7 @@ class Prompt:
     grammar: str = ""
     """What its completions have to match (`structured_output`). Empty: anything."""
     dropped_messages: int = 0
-    outline: PromptOutline = PromptOutline()
+    outline: PromptOutline = field(default_factory=PromptOutline)
 
 
 def tokenised_prompts(

@@ -40,7 +40,7 @@ class GenerateRequest:
     """Identifies the client program, for fair queueing at an instance."""
     guesses: bool = True
     """Whether it may use speculative decoding."""
-    outline: PromptOutline = PromptOutline()
+    outline: PromptOutline = field(default_factory=PromptOutline)
     """Where its messages begin."""
 
 

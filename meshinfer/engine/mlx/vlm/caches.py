@@ -15,7 +15,6 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.cache import _BaseCache  # pyright: ignore[reportPrivateUsage] - its kinds share no public base
 
-
 _APPENDED = ("keys", "values", "index_keys", "index_position_ids", "index_block_keys", "pooled")
 """Attributes whose arrays are only appended to, in a cache without a window. A snapshot needs no copy of them."""
 
