@@ -58,7 +58,11 @@ class _Block(Block):
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         window = cache.inner[0] if self.layer.attn.compress_ratio else cache.inner
         mask = window.make_mask(tokens.shape[1], window_size=self.args.sliding_window, return_array=True)
-        return (self.layer(carried[0], mask, cache.inner, tokens),)
+        hidden = self.layer(carried[0], mask, cache.inner, tokens)
+        if window.keys.shape[2] > window.max_size:  # it would keep the whole chunk, also in a snapshot
+            window.state = [mx.contiguous(array[:, :, -window.max_size :]) for array in window.state]
+            window._idx = window.max_size  # noqa: SLF001 - where it writes next
+        return (hidden,)
 
 
 class _Overlapping(nn.Module):

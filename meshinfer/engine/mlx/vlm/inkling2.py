@@ -64,7 +64,7 @@ class _Block(Block):
 
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         *groups, current = _unstacked(carried[0])
-        current = self.layer(current, groups, cache.inner[0])  # the first layer of a group appends to `groups`
+        current = _visit(self.layer, current, groups, cache.inner[0])  # the first layer of a group appends to `groups`
         return (mx.stack([*groups, current], axis=2),)
 
 
@@ -85,12 +85,22 @@ class _CoreBlock(_Block):
         for visit in range(self.passes):
             *groups, current = before
             for (layer, caches), queries in zip(handoff.core, self.message_queries, strict=True):
-                current = layer(
-                    current, groups, caches[visit], None if results is None else _messages(queries, results)
+                current = _visit(
+                    layer, current, groups, caches[visit], None if results is None else _messages(queries, results)
                 )
             sums = [*groups, current]
             results = mx.fast.rms_norm(mx.stack(sums[len(before) :], axis=2).astype(mx.float32), None, 1e-6)
         return (mx.stack(sums, axis=2),)
+
+
+def _visit(
+    layer: Any, current: mx.array, groups: list[mx.array], caches: Any, messages: mx.array | None = None
+) -> mx.array:
+    current, window = layer(current, groups, caches, messages), caches[0]
+    if window.max_size and window.keys.shape[2] > window.max_size + window.step:
+        # It would keep the whole chunk, also in a snapshot. Setting its state resets its offset.
+        window.state, window.offset = [mx.contiguous(array) for array in window.state], window.offset
+    return current
 
 
 def _messages(queries: mx.array, results: mx.array) -> mx.array:
