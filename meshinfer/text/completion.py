@@ -4,7 +4,7 @@
 because a character may be incomplete, or a text may begin a marker or a stop string. The tokens of `TextDelta` lag as
 well, so that log-probabilities do not reveal text that a stop string cuts off.
 
-A token passes three steps: the detokenizer converts it to text, `reasoning` or `harmony` classifies that text,
+A token passes three steps: the detokenizer converts it to text, `reasoning`, `harmony` or `inkling` classifies that text,
 and `stop_strings` ends the visible text.
 """
 
@@ -15,9 +15,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from meshinfer.text.harmony import ChannelParts
+from meshinfer.text.inkling import MessageParts
 from meshinfer.text.interface import TextSide
 from meshinfer.text.reasoning import AnswerPart, AnswerPiece, MarkedParts, Markers
 from meshinfer.text.stop_strings import StopScanner
+from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.parser import Definitions, ToolCall
 from meshinfer.wire.requests import Generated
 
@@ -151,9 +153,11 @@ class TextAnswer:
         return TextDelta(delta.text + text, tuple(tokens), delta.reasoning, delta.tool_calls)
 
 
-def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts:
+def _parts(model: TextSide, prompt_ids: Sequence[int], tools: Definitions) -> MarkedParts | ChannelParts | MessageParts:
     calls = model.call_format if tools else None
     if model.answers_in_channels:
         return ChannelParts(calls, tools)
+    if model.call_format == INKLING:
+        return MessageParts(model.prompt_text(prompt_ids[-1:]), tools)
     markers = Markers(model.reasoning_markers, calls, tools, model.structural_markers)
     return MarkedParts(markers, begins_in_reasoning=model.begins_reasoning(prompt_ids))

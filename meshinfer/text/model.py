@@ -37,6 +37,7 @@ from meshinfer.base.errors import MeshinferError, NoChatTemplate
 from meshinfer.models.formats.config import longest_context
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template, render_adapted
+from meshinfer.text.deepseek_template import deepseek_template
 from meshinfer.text.detokenizer import TokenBytes
 from meshinfer.text.encoding import encode, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
@@ -52,7 +53,7 @@ from meshinfer.text.mlx_lm_files import (
     tokenizer_defaults,
 )
 from meshinfer.text.tokenizer import load_tokenizer
-from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, CallFormat, format_for
+from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import own_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
 from meshinfer.text.turn_markers import TurnMarkers, learn_markers
@@ -140,6 +141,8 @@ class TextModel(TextSide):
         stops = _stop_ids(tokenizer, config, generation_config, names)
         stops = stops or _stop_ids(tokenizer, {"eos_token_id": defaults.get("eos_token_ids")}, {}, {})
         chat, tools = _templates(directory, tokenizer_config, defaults, partial(ChatTemplate, names=names, clock=clock))
+        if chat is None and (source := deepseek_template(str(config.get("model_type")))):
+            chat = ChatTemplate(source, names, clock)
         secret = secrets.token_hex(16) if secret is None else secret
         parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
         return cls(
@@ -168,6 +171,8 @@ class TextModel(TextSide):
 
     @cached_property
     def call_format(self) -> CallFormat:
+        if INKLING.start in _Vocabulary(self._tokenizer):
+            return INKLING
         template = self._tool_template
         source = template.source if template else ""
         parser = self._call_parser or call_parser_name(TokenizerFacts(source, _Vocabulary(self._tokenizer)))
@@ -211,6 +216,8 @@ class TextModel(TextSide):
                 expected="a model that was tuned for chat",
                 do="send the text to /v1/completions, or choose the model's instruct or chat variant",
             )
+        if template_arguments and template_arguments.get("enable_thinking") is False and self.call_format == INKLING:
+            template_arguments = {**template_arguments, "reasoning_effort": "none"}  # its template's only switch
         knows_developer = "developer" in template.source
         given = link_calls([for_template(message, knows_developer=knows_developer) for message in messages])
         if most_tokens is not None:

@@ -13,7 +13,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from meshinfer.text.grammar.compiler import ANYTHING, Lark
+from meshinfer.text.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.interface import TextSide
+from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.grammar import call_rules
 
 _CHANNEL = "<|channel|>"
@@ -40,7 +42,7 @@ def answer_grammar(
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
     if text:
-        choices.append(f"{_before_text(model, lark)} @text")
+        choices.append(_text_message(model, lark))
     if tools:
         form = model.call_format
         choices.append("calls")
@@ -62,6 +64,9 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
             begin, end = "to=self<|message|>", "<|eom|><|start|>assistant "
         rules.append(f"reasoning: {lark.literal(begin)} {ANYTHING} {lark.literal(end)}")
         return "reasoning?"
+    if model.call_format == INKLING:
+        rules.append(f"reasoning: {lark.literal(THINKING)} {ANYTHING} {lark.literal(END + ROLE)}")
+        return "reasoning?" if model.prompt_text(prompt_ids[-1:]) == ROLE else f"{lark.literal(ROLE)} reasoning?"
     if model.reasoning_markers is None:
         return _first_space(model)
     begin, end = model.reasoning_markers
@@ -69,11 +74,12 @@ def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: li
     return "reasoning" if model.begins_reasoning(prompt_ids) else f"({lark.literal(begin)} reasoning)?"
 
 
-def _before_text(model: TextSide, lark: Lark) -> str:
-    """The header of the visible message, if the model writes one."""
-    if not model.answers_in_channels:
-        return ""
-    return lark.literal("<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>")
+def _text_message(model: TextSide, lark: Lark) -> str:
+    """The visible text, with the markers of its message if the model writes any."""
+    if model.answers_in_channels:
+        header = "<|channel|>final<|message|>" if _CHANNEL in model.special_ids else "to=user<|message|>"
+        return f"{lark.literal(header)} @text"
+    return f"{lark.literal(TEXT)} @text {lark.literal(END)}" if model.call_format == INKLING else "@text"
 
 
 def _first_space(model: TextSide) -> str:

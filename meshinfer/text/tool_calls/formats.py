@@ -42,6 +42,7 @@ class CallFormat:
     """The marker with which they end; empty if they last until the completion ends."""
     before_name: str
     after_name: str
+    """`{name}` in it repeats the name."""
     after_arguments: str
     opening: str = ""
     """Text before the first call."""
@@ -58,8 +59,12 @@ class CallFormat:
         """The text of a completion with these calls, each with a name and arguments."""
         return self.opening + self.between.join(self._one(name, arguments) for name, arguments in calls) + self.closing
 
+    def before_arguments(self, name: str) -> str:
+        """The beginning of a call of the function `name`."""
+        return self.before_name + name + self.after_name.replace("{name}", name)
+
     def _one(self, name: str, arguments: Mapping[str, Any]) -> str:
-        return f"{self.before_name}{name}{self.after_name}{self._arguments(arguments)}{self.after_arguments}"
+        return f"{self.before_arguments(name)}{self._arguments(arguments)}{self.after_arguments}"
 
     def _arguments(self, arguments: Mapping[str, Any]) -> str:
         form = self.parameters
@@ -111,6 +116,17 @@ HARMONY = CallFormat(
     between="<|start|>assistant",
 )
 """How gpt-oss writes a call: `harmony` reads it."""
+
+INKLING = CallFormat(
+    parser="inkling",
+    start="<|content_invoke_tool_json|>",
+    end="<|end_message|>",
+    before_name="",
+    after_name='<|content_invoke_tool_json|>{"name":"{name}","args":',
+    after_arguments="}<|end_message|>",
+    between="<|message_model|>",
+)
+"""How Inkling writes a call, after the role of its message: `inkling` finds it."""
 
 _FORMATS: Mapping[str, CallFormat] = {
     each.parser: each

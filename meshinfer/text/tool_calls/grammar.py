@@ -41,7 +41,7 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
         "call: " + " | ".join(f"call_{index}" for index in range(len(functions))),
     ]
     for index, function in enumerate(functions):
-        begin = lark.literal(f"{form.before_name}{function['name']}{form.after_name}")
+        begin = lark.literal(form.before_arguments(function["name"]))
         rules.append(f"call_{index}: {begin} arguments_{index} {lark.literal(form.after_arguments)}")
         schema = _parameters(function)
         if form.parameters is None:

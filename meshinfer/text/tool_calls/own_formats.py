@@ -16,19 +16,22 @@ def own_format(*texts: str) -> CallFormat | None:
     return next((form for sign, form in OWN_FORMATS if any(sign in text for text in texts)), None)
 
 
-def _dsml(block: str) -> CallFormat:
-    start, end = f"<｜DSML｜{block}>", f"</｜DSML｜{block}>"
+def _dsml(block: str, space: str = "") -> CallFormat:
+    """V4.1 writes a `space` before the name of each tag."""
+    start, end = f"<｜DSML｜{space}{block}>", f"</｜DSML｜{space}{block}>"
     return CallFormat(
         parser="dsml",
         start=start,
         end=end,
         opening=f"{start}\n",
-        before_name='<｜DSML｜invoke name="',
+        before_name=f'<｜DSML｜{space}invoke name="',
         after_name='">\n',
-        after_arguments="</｜DSML｜invoke>",
+        after_arguments=f"</｜DSML｜{space}invoke>",
         closing=f"\n{end}",
         # `string="false"` marks JSON, which may be a string as well.
-        parameters=ParameterForm('<｜DSML｜parameter name="', '" string="false">', "</｜DSML｜parameter>\n"),
+        parameters=ParameterForm(
+            f'<｜DSML｜{space}parameter name="', '" string="false">', f"</｜DSML｜{space}parameter>\n"
+        ),
     )
 
 
@@ -73,6 +76,7 @@ _LLAMA = CallFormat(
 OWN_FORMATS: Sequence[tuple[str, CallFormat]] = (
     ("<｜DSML｜function_calls>", _dsml("function_calls")),
     ("<｜DSML｜tool_calls>", _dsml("tool_calls")),
+    ("<｜DSML｜ calls>", _dsml("calls", " ")),
     ("```json' + '\\n' + tool['function']", _OLD_DEEPSEEK),
     ("<｜tool▁calls▁begin｜>", _DEEPSEEK),
     ("<seed:tool_call>", _SEED),
@@ -137,9 +141,9 @@ def _deepseek(text: str, _: Any) -> list[Any]:
     return [{"name": name, "arguments": json.loads(arguments)} for name, arguments in _DEEPSEEK_CALL.findall(text)]
 
 
-_INVOKE = re.compile(r'<｜DSML｜invoke name="([^"]+)">(.*?)</｜DSML｜invoke>', re.DOTALL)
+_INVOKE = re.compile(r'<｜DSML｜ ?invoke name="([^"]+)">(.*?)</｜DSML｜ ?invoke>', re.DOTALL)
 _PARAMETER = re.compile(
-    r'<｜DSML｜parameter name="([^"]+)"(?: string="(true|false)")?>(.*?)</｜DSML｜parameter>', re.DOTALL
+    r'<｜DSML｜ ?parameter name="([^"]+)"(?: string="(true|false)")?>(.*?)</｜DSML｜ ?parameter>', re.DOTALL
 )
 
 
@@ -155,10 +159,16 @@ def _dsml_calls(text: str, _: Any) -> list[Any]:
     ]
 
 
+def _inkling(text: str, _: Any) -> list[Any]:
+    call = json.loads(text)
+    return [{"name": call["name"], "arguments": call.get("args", call.get("arguments"))}]
+
+
 OWN_PARSERS: Mapping[str, Callable[[str, Any], list[Any]]] = {
     "json_objects": _json_objects,
     "bare_json": _bare_json,
     "deepseek": _deepseek,
     "dsml": _dsml_calls,
+    "inkling": _inkling,
 }
 """By `CallFormat.parser`. Each gets the text between the markers and the functions, and may raise any error."""
