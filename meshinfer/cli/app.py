@@ -13,6 +13,7 @@ from meshinfer.cli import (
     chat,
     config,
     connect,
+    extras,
     inventory,
     join,
     launch,
@@ -149,6 +150,7 @@ app.command(rich_help_panel="This node")(leave.restart)
 app.command(rich_help_panel="This node")(join.join)
 app.command(rich_help_panel="This node")(join.invite)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
+app.add_typer(extras.app, name="extras", cls=_Group, rich_help_panel="This node")
 app.command(rich_help_panel="This node")(doctor)
 app.command(rich_help_panel="This node")(share)
 app.add_typer(service.app, name="service", cls=_Group, rich_help_panel="This node")

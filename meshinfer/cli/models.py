@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, Refused, UnknownModel
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, MissingExtra, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, get, own_node_ids, stream_lines
 from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -215,7 +216,8 @@ def get_model(
 
     make_home(home)  # with private permissions; the store would create it readable by everyone
     store, notes = store_of(home), list[str]()
-    try:
+
+    def store_model() -> ModelInfo:
         with bars() as show:
             info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
             if info is None:
@@ -223,6 +225,10 @@ def get_model(
                 info = pull(what, store, show, as_id=as_id, wheel=wheel, notify=notes.append, **options)
             elif trust_code:
                 store.trust_code(info.card.model_id)
+            return info
+
+    try:
+        info = offering_extra(store_model, home, api_key)
     except KeyboardInterrupt:
         err.print("Stopped. The same command continues it.", end="")
         raise
@@ -250,7 +256,7 @@ def _spread(
     else:
         held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
         model_id = parse_model_name(mesh_name(what, held))
-    pull_by_agent(api, api_key, {"model": model_id, "spread": True})
+    offering_extra(lambda: pull_by_agent(api, api_key, {"model": model_id, "spread": True}), home, api_key)
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
     node_ids = dict.fromkeys(node for model in found for node in model["node_ids"])
@@ -305,8 +311,8 @@ def _from_mesh(
         for line in stream_lines(api, api_key, "/models/pull" if stored else "/models/fetch", {"model": model_id}):
             if "done_bytes" in line:
                 show(Progress(f"copying {model_id} from the mesh", line["done_bytes"], line["total_bytes"]))
-    except NoRoom:
-        raise  # the hub's files need as much
+    except (NoRoom, MissingExtra):
+        raise  # the hub's files need the same
     except MeshinferError as error:
         err.print(f"Not copied from the mesh: {error}", markup=False)
         return None

@@ -383,7 +383,7 @@ class ModelStore:
             files = [file for file in files if file.name in belonging]
         _delete_others(staging.files, {file.name for file in files})
         staging.record_trust()
-        check_model(staging.files, trusts_code=staging.trusts_code or as_listed, runs_here=not as_listed)
+        check_model(staging.files, trusts_code=staging.trusts_code or as_listed)
         repository = staging.source.removeprefix("hub ") if staging.source.startswith("hub ") else ""
         pulled = (
             (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self.pull_time_ms(model_id), repository[:200])

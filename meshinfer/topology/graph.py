@@ -198,4 +198,5 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "disk_free_bytes": card.disk_free_bytes,
         "pinned": list(card.pinned),
         "main_node_id": card.main_node_id or None,
+        "extras": list(card.extras),
     }

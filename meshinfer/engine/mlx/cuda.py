@@ -15,7 +15,6 @@ import sys
 import tempfile
 from contextlib import suppress
 from importlib import metadata
-from importlib.util import find_spec
 from pathlib import Path
 
 import filelock
@@ -23,13 +22,7 @@ import filelock
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.mlx.cpu.build import cache_directory, spare_mlx
 from meshinfer.system import nvidia
-from meshinfer.system.processes import (
-    run_tool,
-    without_secrets,
-)
-
-INSTALL_SECONDS = 3600.0
-"""CUDA's libraries have 1.7 GB."""
+from meshinfer.system.installer import install_packages
 
 
 def use_cuda() -> bool:
@@ -76,7 +69,7 @@ def provide_cpu_build() -> Path:
         target.parent.mkdir(parents=True, exist_ok=True)
         with filelock.FileLock(f"{target}.lock"), tempfile.TemporaryDirectory(dir=target.parent) as scratch:
             if not library.exists():
-                _install("--no-deps", "--target", f"{scratch}/new", f"mlx-cpu=={metadata.version('mlx')}")
+                install_packages("--no-deps", "--target", f"{scratch}/new", f"mlx-cpu=={metadata.version('mlx')}")
                 shutil.rmtree(target, ignore_errors=True)
                 Path(scratch, "new").rename(target)
     except (OSError, MeshinferError) as error:
@@ -103,32 +96,11 @@ def install_cuda_build() -> bool:
             return False
         sys.stderr.write("Installing MLX for NVIDIA GPUs, 2.7 GB on disk\n")
         pinned = f"{package}=={metadata.version('mlx')}"
-        _install(pinned)
+        install_packages(pinned)
         if not nvidia.cuda_build():  # it was installed before, and mlx-cpu has replaced its library
-            _install("--force-reinstall", "--no-deps", pinned)
+            install_packages("--force-reinstall", "--no-deps", pinned)
     provide_cpu_build()  # now, because the network may be gone when the driver fails
     return True
-
-
-def _install(*arguments: str) -> None:
-    """Run pip with the user's index, or uv in an environment without pip."""
-    installer = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install"]
-    if find_spec("pip") is None and (uv := shutil.which("uv")):
-        installer = [uv, "pip", "install", "--python", sys.executable]
-    elsewhere = {"PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON"}
-    environment = {name: value for name, value in without_secrets().items() if name not in elsewhere} | {
-        "PIP_USER": "0"
-    }
-    command = [*installer, "--only-binary=:all:", *arguments]
-    try:
-        # The installer's progress goes to standard error, since an engine job prints its result on standard output.
-        # It keeps standard input, because it may ask for the login of a package index.
-        done = run_tool(command, INSTALL_SECONDS, env=environment, stdin=None, stdout=2)
-    except TimeoutError as error:
-        raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
-    if done.returncode != 0:
-        lines = done.stderr.strip().splitlines() or ["no message"]
-        raise MeshinferError(f"installing {arguments[-1]} failed: {lines[-1][:300]}")
 
 
 def main() -> None:

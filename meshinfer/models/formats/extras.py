@@ -15,6 +15,8 @@ from meshinfer.models.formats.own_code import names_code
 VLM = "vlm"
 VLM_PACKAGE, VLM_VERSION = "mlx-vlm", "0.8.6"
 """As in pyproject.toml. The engine calls its layers directly, so no other version counts as installed."""
+VLM_REQUIREMENTS = ("transformers>=5.14", "pillow>=10.3")
+"""What its language models import beyond meshinfer's own requirements."""
 
 VLM_FAMILIES = {
     "deepseek_v4": "deepseek_v4",
@@ -61,10 +63,19 @@ def check_extra(config: Mapping[str, Any], where: str) -> None:
             f"{where} keeps its n-gram tables outside its weight files (ple_storage)",
             do="take another conversion of it",
         )
-    if VLM not in installed_extras():
+    require_extra(VLM, where)
+
+
+def require_extra(extra: str, model: str) -> None:
+    """Check that `extra` is installed, or empty.
+
+    Raises:
+        MissingExtra: it is not.
+    """
+    if extra and extra not in installed_extras():
         raise MissingExtra(
-            f"{where} has the model type {config['model_type']}, which needs {VLM_PACKAGE} {VLM_VERSION}",
-            do=f"install it with `meshinfer extras install {VLM}`",
+            f"{model} needs the extra {extra}, which is not installed on this node",
+            do=f"run `meshinfer extras install {extra}`",
         )
 
 

@@ -36,8 +36,8 @@ _MODEL_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 """Restricted because it becomes part of a file name."""
 
 
-def check_model(directory: Path, *, trusts_code: bool = False, runs_here: bool = True) -> None:
-    """Check that config, tokenizer and weights are complete. For `runs_here`, see `check_config`.
+def check_model(directory: Path, *, trusts_code: bool = False) -> None:
+    """Check that config, tokenizer and weights are complete.
 
     Raises:
         BadInput: mlx-lm cannot run this: there is no config or tokenizer, the weights are only pickled, or the model
@@ -49,9 +49,7 @@ def check_model(directory: Path, *, trusts_code: bool = False, runs_here: bool =
         raise BadInput(
             f"{directory} has no {CONFIG}", expected="an mlx-lm directory", do="name the directory that holds it"
         )
-    check_config(
-        read_json(directory / CONFIG), str(directory), names=names, trusts_code=trusts_code, runs_here=runs_here
-    )
+    check_config(read_json(directory / CONFIG), str(directory), names=names, trusts_code=trusts_code)
     check_names(names, where=str(directory))
     find_weight_files(directory)
 

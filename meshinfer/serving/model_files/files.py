@@ -27,6 +27,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
+from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.manifest import has_code
 from meshinfer.models.parts import ModelPart
@@ -283,6 +284,7 @@ class ModelFiles:
 
     async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False) -> None:
         info = await self._cards.get(model_id)
+        await trio.to_thread.run_sync(require_extra, info.card.extra, model_id)  # the engine describes a whole copy
         log.info("fetching %s from a peer", model_id)
 
         def copying(done_bytes: int, total_bytes: int) -> None:

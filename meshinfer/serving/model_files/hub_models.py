@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, UnknownModel
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, MissingExtra, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.models.progress import ProgressObserver, remembered_rate
@@ -104,12 +104,13 @@ class HubModels:
         async def ask(node: NodeId, failed: trio.Event) -> None:
             try:
                 replies.append(FoundOnHub(await self._ask(node, model_id), node, trio.current_time()))
-            except (UnknownModel, BadInput, CorruptModel) as error:
-                replies.append(error)
             except MeshinferError as error:
-                failures.append(error)
-                failed.set()
-                return
+                # Another node may reach the hub, or have the extra.
+                if isinstance(error, MissingExtra) or not isinstance(error, UnknownModel | BadInput | CorruptModel):
+                    failures.append(error)
+                    failed.set()
+                    return
+                replies.append(error)
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

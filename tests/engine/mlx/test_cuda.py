@@ -92,7 +92,7 @@ def test_installing_ends_with_the_cuda_build(
         elif "--force-reinstall" in arguments or not was_overwritten:
             fake_gpus(fakes, [gpu_line(0)])
 
-    monkeypatch.setattr(cuda, "_install", pip)
+    monkeypatch.setattr(cuda, "install_packages", pip)
     fake_gpus(fakes, [gpu_line(0, driver="575.57")], library_bytes=CUDA_LIBRARY_BYTES)
     assert (cuda.install_cuda_build(), calls) == (False, [])
     fake_gpus(fakes, [gpu_line(0)], library_bytes=CUDA_LIBRARY_BYTES)
@@ -106,7 +106,7 @@ def test_a_cpu_build_that_cannot_be_downloaded_is_an_error_with_a_remedy(monkeyp
     def pip(*_: str) -> None:
         raise MeshinferError("no matching distribution")
 
-    monkeypatch.setattr(cuda, "_install", pip)
+    monkeypatch.setattr(cuda, "install_packages", pip)
     with pytest.raises(MeshinferError, match=r"no matching distribution.*package index"):
         cuda.provide_cpu_build()
     assert not spare_mlx().parent.exists()
