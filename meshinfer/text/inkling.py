@@ -52,7 +52,7 @@ class MessageParts:
         if self._state in ("header", "call"):
             self._buffer.pieces.append(piece)
             return []
-        return [AnswerPart(self._state, (piece,))]
+        return [AnswerPart("reasoning" if self.in_reasoning else "content", (piece,))]
 
     def finish(self, *, is_complete: bool) -> list[AnswerPart]:
         """The parts that were held back. `is_complete`: the model ended the completion itself, so a call in it is whole."""
