@@ -276,6 +276,7 @@ class PipelineUnderTest:
         in_flight: StepsInFlight | None = None,
         draft: str = "",
         activations: ActivationEncoding = "exact",
+        mtp: bool = False,
     ) -> None:
         bounds = [(*edge, rank) for edge in itertools.pairwise([0, *cuts, layers]) for rank in range(ranks)]
         seats = tuple(Seat(NodeId(f"node{i}"), a, b, rank, ranks) for i, (a, b, rank) in enumerate(bounds))
@@ -283,6 +284,7 @@ class PipelineUnderTest:
         self.placement = Placement(
             ModelId("tiny"), "digest", layers, strategy, channel, context, concurrency, seats, activations=activations
         )
+        self.placement = replace(self.placement, mtp=mtp)
         self.epoch = EPOCH
         self.chunk = chunk
         self.in_flight, self.draft = in_flight, draft

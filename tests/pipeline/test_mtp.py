@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
@@ -11,15 +12,20 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.interface import find_engine
 from meshinfer.pipeline.draft_length import FIRST_PAUSE_TOKENS, DraftLength
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.records import DraftCounts, Sampling, Token
+from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests.engine.mlx.mtp_kit import CONFIGS, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
-from tests.pipeline.resume_kit import Origin, wanted
+from tests.pipeline.pipeline_kit import PipelineUnderTest, session
+from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
 GREEDY = Sampling(seed=0, temperature=0)
 SEEDED = Sampling(seed=7, temperature=0.8, top_p=0.95)
@@ -132,6 +138,35 @@ def test_measurements_do_not_use_the_head(models: Models):
     pipeline = Pipeline(models(), (), mtp=True)
     pipeline.run(replace(wanted(1, PROMPT, 5, GREEDY), guesses=False))
     assert not any(step.feeds_head for step in pipeline.steps)
+
+
+@slow
+@pytest.mark.parametrize("cuts", [(), (3,)], ids=["tensor", "hybrid"])
+def test_the_first_rank_of_a_tensor_group_drafts(tmp_path: Path, cuts: tuple[int, ...]):
+    model = Model(SUBJECTS["mlx"], write_checkpoint(tmp_path, "qwen3_5", predicts=True, vocab_size=VOCABULARY + 1), 5)
+    in_flight = StepsInFlight(1, 1, rolls_back=True)
+    group = PipelineUnderTest(model.directory, cuts, layers=5, ranks=2, in_flight=in_flight, mtp=True)
+    try:
+        origin = group.origin()
+        record = origin.open(replace(session(PROMPT, 60), sampling=SEEDED))
+        tokens = [origin.next_token(record) for _ in range(60)]
+    finally:
+        group.close()
+    assert [[token.token_id for token in tokens]] == Pipeline(model, ()).run(wanted(1, PROMPT, 60, SEEDED))
+    assert any(token.drafts and token.drafts.proposed_by_mtp for token in tokens)
+
+
+@pytest.mark.usefixtures("three_drafts")
+def test_an_epoch_without_the_head_frees_it(models: Models):
+    engine = find_engine()
+    model = replace(models(), subject=replace(SUBJECTS["mlx"], make=lambda: engine))
+    pipeline, record = Pipeline(model, (), mtp=True), wanted(1, PROMPT, 12, SEEDED)
+    answers, head = pipeline.run(record), weakref.ref(pipeline.stages[0].mtp)
+    pipeline.stages[0].keep_sessions()
+    seat = Placement(ModelId("tiny"), "digest", 5, "pipeline", DIRECT, 128, 4, (Seat(NodeId("node"), 0, 5),))
+    engine.rebind(LoadSeat(str(model.directory), INSTANCE, 2, seat, 0, "127.0.0.1", 8, 0))
+    assert head() is None
+    assert pipeline.run(record) == answers
 
 
 def asked_for(steps: int, *, accepts: bool, draft_seconds: float) -> list[int]:

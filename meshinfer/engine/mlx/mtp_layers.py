@@ -122,7 +122,7 @@ def open_head(directory: Path) -> HeadLayers | None:
         return None
     config = read_json(directory / CONFIG)
     try:
-        is_original = not all(_is_converted(directory / file) for file in files)
+        is_original = all(_is_original(directory / file) for file in files)
         with recorded_tensors() as tensors, directory_with(directory, files) as chosen:
             model, used = _load(chosen, config, is_original=is_original)
         own = {(file, name): array for (file, name), array in tensors.items() if name in used}
@@ -143,8 +143,8 @@ def embedding_tensors(directory: Path) -> dict[FileTensor, mx.array]:
     return {(file, name): array for (file, name), array in tensors.items() if _EMBEDDING.fullmatch(name)}
 
 
-def _is_converted(path: Path) -> bool:
-    return (json.loads(read_header(path)[1]).get("__metadata__") or {}).get("format") == "mlx"
+def _is_original(path: Path) -> bool:
+    return (json.loads(read_header(path)[1]).get("__metadata__") or {}).get("format") == "pt"
 
 
 def _load(directory: Path, config: Mapping[str, Any], *, is_original: bool) -> tuple[nn.Module, set[str]]:
@@ -166,7 +166,9 @@ def _load(directory: Path, config: Mapping[str, Any], *, is_original: bool) -> t
             paths = {name: path for name in weights if (path := _path_in(parts, config, name))}
             used.update(paths)
             renamed = {path: weights[name] for name, path in paths.items()}
-            return sanitize(_as_qwen_converts(renamed, is_original=is_original) if is_qwen else renamed)
+            if is_qwen:
+                renamed = _with_shifted_norms(_with_stacked_experts(renamed), parts.path, is_original=is_original)
+            return sanitize(renamed)
 
         model.sanitize = of_head
         return model
@@ -203,16 +205,30 @@ def _path_in(parts: ModelParts, config: Mapping[str, Any], tensor: str) -> str |
     return name and f"{parts.path}.{re.sub(r'^norm', parts.norm_name, name)}"
 
 
-def _as_qwen_converts(weights: dict[str, mx.array], *, is_original: bool) -> dict[str, mx.array]:
-    """Stack experts, and add 1 to the weights of norms, which Qwen's original files centre on 0.
-
-    mlx-lm would do the latter only if it sees a convolution or single experts, and not for all norms of a head.
-    """
-    converted: dict[str, mx.array] = {}
+def _with_stacked_experts(weights: Mapping[str, mx.array]) -> dict[str, mx.array]:
+    """mlx-lm does not stack those of Qwen 3.5, and takes single ones as a sign to shift the norms of Qwen3-Next."""
+    others: dict[str, mx.array] = {}
     experts: dict[str, dict[int, mx.array]] = {}
     for path, array in weights.items():
         if expert := _EXPERT.fullmatch(path):
             experts.setdefault(f"{expert[1]}.switch_mlp.{expert[3]}", {})[int(expert[2])] = array
         else:
-            converted[path] = array + 1.0 if is_original and path.endswith("norm.weight") else array
-    return converted | {path: mx.stack([each[n] for n in range(len(each))]) for path, each in experts.items()}
+            others[path] = array
+    return others | {path: mx.stack([each[n] for n in range(len(each))]) for path, each in experts.items()}
+
+
+def _with_shifted_norms(weights: Mapping[str, mx.array], body: str, *, is_original: bool) -> dict[str, mx.array]:
+    """Add 1 to the weights of norms, as far as they are still centred on 0, as in Qwen's original files.
+
+    Converters shift all of a head's norms, none, or only those in its layer. The values tell which: unshifted, the mean of
+    `enorm` is negative (-0.44 in Qwen3.6-27B), and that of the layer's first norm is about 0. This stays lazy.
+    """
+    shifts_outer = shifts_inner = mx.array(is_original)
+    if not is_original:
+        shifts_outer = weights[f"{body}.enorm.weight"].astype(mx.float32).mean() < 0
+        first = weights[f"{body}.layers.0.input_layernorm.weight"].astype(mx.float32)
+        shifts_inner = shifts_outer & (first.mean() < 0.5)
+    return {
+        path: array + (shifts_inner if ".layers." in path else shifts_outer) if path.endswith("norm.weight") else array
+        for path, array in weights.items()
+    }

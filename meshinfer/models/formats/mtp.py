@@ -32,7 +32,7 @@ FAMILIES: dict[str, HeadFamily] = {
     "nemotron_h": "nemotron",
 }
 """By model type."""
-SEPARATE_HEADS = {"qwen3_5_mtp": "qwen3_5", "nemotron_h_mtp": "nemotron_h"}
+SEPARATE_HEADS = {"qwen3_5_mtp": "qwen3_5_moe", "nemotron_h_mtp": "nemotron_h"}
 """For the model type of a separate head, one that has its layers."""
 
 _PREFIXED = re.compile(r"(?:(?:language_)?model\.)*mtp\.(.+)")

@@ -289,6 +289,11 @@ class SeatRunners:
             self._changed()
 
         try:
+            if (
+                not placement.mtp
+                and (await self._this_node.model_cards.get(ModelId(placement.draft))).card.is_separate_head
+            ):
+                return None  # the planner has found no memory for it
             return await self._this_node.model_path(ModelId(placement.draft), fetched)
         except (MeshinferError, OSError) as error:
             log.warning("%s continues without its draft model: %s", placement.model_id, error)

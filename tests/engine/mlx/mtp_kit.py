@@ -52,13 +52,14 @@ _LAYER_OUTPUTS = re.compile(r"\.(o_proj|out_proj|down_proj|fc2)\.weight$")
 Tensors = dict[str, mx.array]
 
 
-def write_checkpoint(directory: Path, name: str, *, bits: int = 0, predicts: bool = False) -> Path:
+def write_checkpoint(directory: Path, name: str, *, bits: int = 0, predicts: bool = False, **settings: Any) -> Path:
     """Write the model `name` with a head: as its makers publish it, or with `bits`, as a conversion to MLX.
 
     With `predicts`, each token depends mostly on the one before, and so do the head's: most draft tokens are accepted.
     """
     config = json.loads(json.dumps(CONFIGS[name]))
     text = config.get("text_config", config)
+    text |= settings
     is_qwen, count = name.startswith("qwen"), text["num_hidden_layers"]
     of_head = {"num_hidden_layers": 1, "full_attention_interval": 1, "first_k_dense_replace": 0}
     of_head |= {"hybrid_override_pattern": ["*", "E"]}
@@ -125,7 +126,7 @@ def _weights_for(module: nn.Module, *, predicts: bool) -> Tensors:
     tensors = {path: array + 0.05 * mx.random.normal(array.shape) for path, array in _tensors(module).items()}
     for path, array in tensors.items() if predicts else ():
         if path.endswith(_EMBEDDINGS):
-            tensors[path] = mx.random.normal((VOCABULARY, WIDTH))
+            tensors[path] = mx.random.normal(array.shape)
         elif path == "eh_proj.weight":
             tensors[path] = mx.concatenate([mx.eye(WIDTH), 0.05 * array[:, WIDTH:]], axis=1)
         elif _LAYER_OUTPUTS.search(path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import random
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,35 @@ def test_original_and_converted_files_give_the_same_head(name: str, tmp_path: Pa
     assert differences.mean().item() < 0.02
 
 
+@pytest.mark.parametrize("unshifted", [r"mtp\..*norm", r"mtp\.(pre_fc_)?norm"], ids=["all", "outside the layer"])
+def test_norms_that_a_converter_has_not_shifted_are_recognised(unshifted: str, tmp_path: Path):
+    file = write_checkpoint(tmp_path, "qwen3_5", bits=8) / "model.safetensors"
+    tensors: Any = mx.load(str(file))
+    tensors["language_model.mtp.pre_fc_norm_embedding.weight"] *= 0.56  # as in real heads
+    mx.eval(tensors)
+    outputs: list[mx.array] = []
+    for shift in (0, 1):
+        changed = {name: array - shift for name, array in tensors.items() if re.search(unshifted, name)}
+        mx.save_safetensors(str(file), tensors | changed, {"format": "mlx"})
+        outputs.append(outputs_of(tmp_path, *random_inputs()))
+        mx.eval(outputs)
+    assert mx.allclose(outputs[0], outputs[1], atol=1e-4)
+
+
+def test_the_experts_of_a_head_may_be_fused(tmp_path: Path):
+    file = write_checkpoint(tmp_path, "qwen3_5_moe") / "model.safetensors"
+    tensors: Any = mx.load(str(file))
+    expected, experts = outputs_of(tmp_path, *random_inputs()), "mtp.layers.0.mlp.experts"
+    mx.eval(tensors, expected)
+    gate, up, down = (
+        mx.stack([tensors.pop(f"{experts}.{n}.{name}_proj.weight") for n in range(4)])
+        for name in ("gate", "up", "down")
+    )
+    tensors |= {f"{experts}.gate_up_proj": mx.concatenate([gate, up], axis=-2), f"{experts}.down_proj": down}
+    mx.save_safetensors(str(file), tensors, {"format": "pt"})
+    assert mx.allclose(outputs_of(tmp_path, *random_inputs()), expected, atol=1e-5)
+
+
 def drafts_as_trained(directory: Path, tokens: Sequence[int], start: int, count: int) -> list[int]:
     """Greedy draft tokens from one pass over all pairs of a hidden state from `start` on and the next token."""
     model, layers = ModelParts.of(open_model(directory)[0]), open_head(directory)
@@ -79,7 +109,7 @@ def drafts_as_trained(directory: Path, tokens: Sequence[int], start: int, count:
     return drafted
 
 
-@pytest.mark.parametrize("window", [2048, 32])
+@pytest.mark.parametrize("window", [pytest.param(2048, marks=pytest.mark.slow), 32])
 @pytest.mark.parametrize("name", ["qwen3_5", pytest.param("glm_moe_dsa", marks=pytest.mark.slow)])
 def test_a_head_is_fed_as_in_training(name: str, window: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Over prefill chunks, plain and captured decode steps, rejections, and a second turn."""
@@ -117,7 +147,10 @@ DAMAGES: dict[str, Callable[[Tensors], Any]] = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize(
+    "damage",
+    [name if name == "an expert is missing" else pytest.param(name, marks=pytest.mark.slow) for name in DAMAGES],
+)
 def test_a_model_runs_without_a_broken_head(damage: str, tmp_path: Path):
     model = Model(SUBJECTS["mlx"], write_checkpoint(tmp_path / "intact", "qwen3_next"), 5)
     tensors: Any = mx.load(str(model.directory / "model.safetensors"))
