@@ -37,7 +37,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -243,7 +243,10 @@ def probe_and_predict(placement: Any, nodes: Any, measure: Measure) -> Predictio
     kinds = wanted_kinds([measure.card], (), arithmetic=Arithmetic.FLOAT32_OVER_STORED)
     report = trio.run(ask_process, ProbeQuestion(tuple(kinds.items()), 0))
     speeds = tuple(KindSpeed(each.kind, each.speed) for each in report.kinds)
-    cards = [node_card(node_id, computes_float32=True, keeps_weights=True, speeds=speeds) for node_id in nodes]
+    cards = [
+        replace(node_card(node_id, computes_float32=True, keeps_weights=True, speeds=speeds), kv_formats=True)
+        for node_id in nodes
+    ]
     links = [
         Link(
             source,

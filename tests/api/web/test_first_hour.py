@@ -47,6 +47,7 @@ def start(hub: HubServer, tmp_path: Path) -> Iterator[Start]:
             environment = {**os.environ, "HF_ENDPOINT": hub.url, "HF_HUB_CACHE": str(tmp_path / "hf")}
             environment |= {JOIN_CODE_VARIABLE: join_code} if join_code else {}
             options = ("--loopback", "--name", name, "--memory", "450MiB", "--api-key", KEY, "--concurrency", "1")
+            options += ("--kv-cache", "f32")
             agent = agent_process.start(home, *options, environment=environment, log_file=home.with_suffix(".log"))
             stack.callback(lambda: agent.is_alive and agent.kill())
             return agent

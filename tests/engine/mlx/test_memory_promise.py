@@ -24,10 +24,11 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.retired.batching import Batcher
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
@@ -36,14 +37,16 @@ from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
 
-@pytest.mark.parametrize(("context", "sessions"), [(1024, 1), (1024, 2)])
-def test_the_counted_memory_is_close_to_the_peak(tmp_path: Path, context: int, sessions: int) -> None:
+@pytest.mark.parametrize(("context", "sessions", "kv_format"), [(1024, 1, "q8"), (1024, 2, "f16")])
+def test_the_counted_memory_is_close_to_the_peak(
+    tmp_path: Path, context: int, sessions: int, kv_format: KvFormat
+) -> None:
     sizes = {"hidden_size": 384, "intermediate_size": 1152, "num_attention_heads": 6, "num_key_value_heads": 6}
     directory = write_tiny_llama(tmp_path / "model", layers=8, **sizes)
     platform = prepare_process()
     if not platform.keeps_weights:
         pytest.skip("measured for the CPU kernels only")
-    card = describe_model(directory, ModelId("tiny/llama"))
+    card = with_kv_format(describe_model(directory, ModelId("tiny/llama")), kv_format)
     terms = (context, sessions, Arithmetic.FLOAT32_OVER_STORED)
     counted = card.weight_bytes(0, card.layer_count, terms[2]) + activation_bytes(card, *terms, PREFILL_CHUNK_TOKENS)
     counted += cache_bytes(card, 0, card.layer_count, *terms, PREFILL_CHUNK_TOKENS)
@@ -51,7 +54,7 @@ def test_the_counted_memory_is_close_to_the_peak(tmp_path: Path, context: int, s
     mx.clear_cache()
     before = mx.get_active_memory()
     mx.reset_peak_memory()
-    seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True)
+    seat = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True, kv_format=kv_format)
     limit = sessions * PREFILL_CHUNK_TOKENS
     stepper = Stepper(seat, max_rows=sessions, max_tokens=limit, context_tokens=context)
     tokens: list[int] = []
