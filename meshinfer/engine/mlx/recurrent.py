@@ -1,4 +1,4 @@
-"""Routes the recurrences of linear attention and Mamba to one fused operation, `mx.fast.gated_delta_update`.
+"""Faster forms of the recurrences of linear attention and Mamba.
 
 Without Metal, mlx-lm and mlx-vlm compute the gated delta rule with a dozen operations per token, and Mamba's scan with
 matrices of tokens by tokens. The functions that do so are replaced here, in their modules.
@@ -6,8 +6,10 @@ matrices of tokens by tokens. The functions that do so are replaced here, in the
 | device | gated delta rule | Mamba |
 |---|---|---|
 | CPU with our kernels (`cpu/recurrent.cpp`) | fused | fused |
-| CUDA | MLX's operation, for one gate per head and no padding | unchanged |
+| CUDA | prompts in the chunked matrix form, with one gate per head | unchanged |
 | Metal, CPU without our kernels | unchanged | unchanged |
+
+The fused operation is `mx.fast.gated_delta_update`. MLX 0.32.4 has no CUDA kernel for it, and loops over the tokens there.
 """
 
 from __future__ import annotations
@@ -16,14 +18,19 @@ import importlib
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import mlx.core as mx
+import numpy as np
 from mlx_lm.models.ssm import compute_dt  # pyright: ignore[reportUnknownVariableType]
 
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 
 _Function = Callable[..., Any]
+_CHUNK_TOKENS = 64
+"""More need fewer launches of kernels, and more multiplications per token."""
+_LEAST_CHUNKED_TOKENS = 16
+"""A chunk launches as many kernels as some ten single tokens. Shorter steps also verify draft tokens, as decode steps would."""
 
 
 def fuse_recurrences() -> None:
@@ -31,9 +38,9 @@ def fuse_recurrences() -> None:
     if has_captures():
         replacements = _ON_CPU
     elif mx.cuda.is_available():
-        replacements = _ON_CUDA
+        replacements = _ON_CUDA | _UNFUSED
     else:
-        return
+        replacements = _UNFUSED
     for (path, name), replacement in replacements.items():
         module = importlib.import_module(path) if path.startswith("mlx_lm") else sys.modules.get(path)
         if module is not None and not isinstance(own := getattr(module, name), partial):
@@ -56,7 +63,7 @@ def _delta_rule(
     return tuple(mx.fast.gated_delta_update(q, k, v, g, beta, state, mask))
 
 
-def delta_rule_on_cuda(
+def chunked_delta_rule(
     own: _Function,
     q: mx.array,
     k: mx.array,
@@ -67,10 +74,55 @@ def delta_rule_on_cuda(
     mask: mx.array | None = None,
     *more: Any,
 ) -> tuple[mx.array, ...]:
-    """MLX's operation where it applies, else the model's `own` function."""
-    if g.ndim == 4 or mask is not None or any(option is not None for option in more):
+    """The gated delta rule as matrix products where that applies, else the model's `own` function."""
+    if q.shape[1] < _LEAST_CHUNKED_TOKENS or g.ndim == 4 or any(option is not None for option in more):
         return own(q, k, v, g, beta, state, mask, *more)
-    return _delta_rule(own, q, k, v, g, beta, state)
+    if mask is not None:
+        g, beta = mx.where(mask[..., None], g, 1), mx.where(mask[..., None], beta, 0)
+    batch, tokens, heads, width = v.shape
+    state = mx.zeros((batch, heads, width, k.shape[-1])) if state is None else state
+    results: list[mx.array] = []
+    for start in range(0, tokens, _CHUNK_TOKENS):
+        parts = (
+            each[:, start : start + _CHUNK_TOKENS].astype(mx.float32).swapaxes(1, 2) for each in (q, k, v, g, beta)
+        )
+        y, state = _chunk(state, *(mx.repeat(part, heads // part.shape[1], axis=1) for part in parts))
+        results.append(y.swapaxes(1, 2).astype(q.dtype))
+        state = cast(mx.array, mx.depends(state, results[-1]))  # so that only one chunk's matrices are alive
+    return mx.concatenate(results, axis=1), state
+
+
+def _chunk(
+    state: mx.array, q: mx.array, k: mx.array, v: mx.array, g: mx.array, beta: mx.array
+) -> tuple[mx.array, mx.array]:
+    """Results and new state of some tokens. The axes are sequence, head, token."""
+    logs = mx.cumsum(mx.log(mx.maximum(g, 1e-10)), axis=-1)[
+        ..., None
+    ]  # smaller gates would cost the sums their precision
+    since_start, between = mx.exp(logs), mx.tril(mx.exp(mx.minimum(logs - logs.swapaxes(2, 3), 0)), 0)
+    keys, old, beta = k.swapaxes(2, 3), state.swapaxes(2, 3), beta[..., None]
+    updates = _unit_triangular_inverse(beta * (k @ keys) * between) @ (beta * (v - since_start * (k @ old)))
+    y = since_start * (q @ old) + ((q @ keys) * between) @ updates
+    return y, since_start[:, :, -1:] * state + updates.swapaxes(2, 3) @ (k * between[:, :, -1, :, None])
+
+
+def _unit_triangular_inverse(a: mx.array) -> mx.array:
+    """The inverse of I + A, where A is the part of `a` below the diagonal.
+
+    Inverted blocks on the diagonal double in each round. The series of A's powers would cancel badly for repeated keys.
+    """
+    size = a.shape[-1]
+    inverse, index = mx.eye(size), np.arange(size)
+    for level in range((size - 1).bit_length()):
+        rows, columns = index[:, None] >> level, index >> level
+        inverse = inverse - inverse @ (a * mx.array((rows % 2 == 1) & (columns == rows - 1))) @ inverse
+    return inverse
+
+
+def _token_by_token(own: _Function, *arguments: Any) -> tuple[mx.array, mx.array]:
+    """One token of the unfused rule. MLX would compute the outputs last, and so hold the state of every token of a chunk."""
+    y, state = own(*arguments)
+    return y, mx.depends(state, y)
 
 
 def _mamba_scan(
@@ -107,4 +159,9 @@ _SCANS = (("mlx_lm.models.ssm", "ssm_attn"), ("mlx_vlm.models.ssm", "ssm_attn"))
 _ON_CPU: dict[tuple[str, str], _Function] = dict.fromkeys(_DELTA_RULES, _delta_rule) | dict.fromkeys(
     _SCANS, _mamba_scan
 )
-_ON_CUDA: dict[tuple[str, str], _Function] = dict.fromkeys(_DELTA_RULES, delta_rule_on_cuda)
+_ON_CUDA: dict[tuple[str, str], _Function] = {
+    key: chunked_delta_rule for key in _DELTA_RULES if key[1] == "gated_delta_ops"
+}
+_UNFUSED: dict[tuple[str, str], _Function] = {
+    (path, "_gated_delta_step_ops"): _token_by_token for path, _ in _DELTA_RULES
+}

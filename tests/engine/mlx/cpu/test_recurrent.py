@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
-import subprocess
-import sys
 from collections.abc import Callable
 from itertools import pairwise, product
 from typing import Any
@@ -17,6 +14,7 @@ from mlx_lm.models import gated_delta, ssm
 from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph
 from meshinfer.engine.mlx.cpu.library import thread_count
 from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.recurrent import chunked_delta_rule
 from tests.engine.mlx.cpu.operations_kit import FLOATS, Inputs
 
 LIBRARY = prepare_process().kernels.path
@@ -156,27 +154,27 @@ def test_shapes_that_do_not_fit_are_refused() -> None:
             mx.fast.gated_delta_update(q, q, v, gate, gate, state)
 
 
-ON_CUDA = """
-from functools import partial
-import mlx.core as mx
-from mlx_lm.models import gated_delta
-from meshinfer.engine.mlx.recurrent import fuse_recurrences
-from tests.engine.mlx.cpu.test_recurrent import FLOATS, SHAPES, assert_close, delta_rule, state_of
-
-mx.cuda.is_available = lambda: True
-fuse_recurrences()
-mask = mx.arange(9) >= mx.array([[0], [4]])
-for shape in SHAPES:
-    for options, padding in (({}, None), ({"dtype": mx.bfloat16}, None), ({"by_column": True}, None), ({}, mask)):
-        run = partial(delta_rule(shape, **options), slice(None), state_of(shape), padding)
-        for ours, own in zip(run(), run(own=True), strict=True):
-            assert_close(ours, own, 5e-2 if "dtype" in options else 1e-5)
-"""
-
-
-@pytest.mark.slow
-def test_the_route_for_cuda_gives_what_mlx_lm_gives() -> None:
-    """Without our kernels, MLX computes its operation in elementary steps."""
-    subprocess.run(
-        [sys.executable, "-c", ON_CUDA], env=os.environ | {"MESHINFER_KERNELS": "off"}, timeout=280, check=True
+@pytest.mark.parametrize("case", ["random", "no state", "one key", "closed gates", "padding", "bfloat16"])
+def test_the_chunked_form_for_cuda_gives_what_mlx_lm_gives(case: str) -> None:
+    """Two chunks and one token."""
+    inputs, dtype = Inputs(case), FLOATS.get(case, mx.float32)
+    q, k = (mx.fast.rms_norm(inputs.normal(2, 129, 2, 16, dtype=dtype), None, 1e-6) / 4 for _ in range(2))
+    v, beta = inputs.normal(2, 129, 4, 24, dtype=dtype), mx.sigmoid(inputs.normal(2, 129, 4, dtype=dtype) + 2)
+    g = mx.sigmoid(inputs.normal(2, 129, 4) + 4)
+    k = mx.broadcast_to(k[:, :1], k.shape) if case == "one key" else k
+    g = g * (inputs.normal(2, 129, 4) < 1) if case == "closed gates" else g
+    mask = mx.arange(129) >= mx.array([[0], [70]]) if case == "padding" else None
+    arguments = q, k, v, g, beta, None if case == "no state" else inputs.normal(2, 4, 24, 16), mask
+    (y, state), (own_y, own_state) = (
+        chunked_delta_rule(pytest.fail, *arguments),
+        gated_delta.gated_delta_ops.args[0](*arguments),
     )
+    first = 70 if case == "padding" else 0
+    assert_close(y[:, first:], own_y[:, first:], 1e-2 if case == "bfloat16" else 1e-4)
+    assert_close(state, own_state, 1e-4)
+
+
+def test_cuda_leaves_short_steps_and_gates_per_channel_to_the_model() -> None:
+    for tokens, gates in ((15, (1, 15, 2)), (40, (1, 40, 2, 8))):
+        q = mx.ones((1, tokens, 2, 8))
+        assert chunked_delta_rule(lambda *_: "own", q, q, q, mx.ones(gates), q[..., 0]) == "own"
