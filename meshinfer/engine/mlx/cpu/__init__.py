@@ -15,6 +15,7 @@ MLX's function of the same name.
 | `threads.h` | the thread pool |
 | `operation.h` | an operation as MLX schedules it |
 | `products.cpp`, `fast.cpp`, `recurrent.cpp`, `activations.cpp`, `blas.cpp`, `tasks.cpp` | the functions of MLX that are replaced |
+| `large_arrays.cpp` | sums and copies of a prompt's arrays on all threads; huge pages |
 | `capture.cpp`, `captured_graph.py` | running the operations of a graph again, on new inputs |
 | `build.py` | compiles the library for this processor, once |
 | `library.py` | loads it |

@@ -24,16 +24,12 @@ class Elementwise : public Operation {
     const float* const second = in.size() > 1 ? in[1].data<float>() : nullptr;
     mx::cpu::get_command_encoder(stream()).dispatch([=, x = Rows(in[0]), to = out.data<float>()] {
       const auto function = [number = second ? *second : 0](Floats v) { return Function()(v, number); };
-      const int rows = std::max(1, 16'384 / x.length);  // some 10 microseconds of work
-      const auto work = [&](int part) {
-        const int first = part * rows, end = std::min(x.count, first + rows);
+      in_parts(x.count, x.length, [&](int first, int end) {
         for (int i = first, step = is_flat ? end - first : 1; i < end; i += step) {
           float* const own = to + (int64_t)i * x.length;
           map(function, x.read(i, own), own, (int64_t)step * x.length);
         }
-      };
-      if (x.count <= rows) work(0);
-      else Threads::shared().run((x.count + rows - 1) / rows, work);
+      });
     });
   }
 };

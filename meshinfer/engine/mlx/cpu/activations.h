@@ -15,6 +15,12 @@ inline Floats unbounded_exp(Floats x) {
 
 inline Floats sigmoid(Floats x) { return x < -87.0f ? Floats{} : 1.0f / (1.0f + exp(-x)); }
 
+inline Floats silu(Floats x) { return x / (1.0f + exp(-x)); }
+
+// GELU's approximation, x / 2 * (1 + tanh(GELU_SLOPE * (x + GELU_CUBE * x^3))).
+constexpr float GELU_SLOPE = 0.7978845608f, GELU_CUBE = 0.044715f;
+inline Floats gelu(Floats x) { return x * sigmoid(2 * GELU_SLOPE * (x + GELU_CUBE * x * x * x)); }
+
 // Near zero, where the quotient would cancel, the polynomial of Cephes.
 inline Floats tanh(Floats x) {
   const Floats size = magnitude(x), square = x * x;

@@ -2,7 +2,7 @@
 #pragma once
 #include <vector>
 
-#include "vectors.h"
+#include "activations.h"
 
 namespace kernels {
 
@@ -18,15 +18,18 @@ inline void rms_norm(const float* x, const float* weight, float epsilon, float* 
   else for (i = 0; i < n; ++i) out[i] = x[i] * factor;
 }
 
-// gate * sigmoid(gate) * up
-inline void silu_times(const float* gate, const float* up, float* out, int64_t n) {
+// ACTIVATION(gate) * up
+template <Floats (*ACTIVATION)(Floats)>
+inline void activated_times(const float* gate, const float* up, float* out, int64_t n) {
   int64_t i = 0;
-  for (; i + W <= n; i += W) {
-    const Floats g = load(gate + i);
-    store(out + i, g / (1.0f + exp(-g)) * load(up + i));
-  }
-  for (; i < n; ++i) out[i] = gate[i] / (1 + std::exp(-gate[i])) * up[i];
+  for (; i + W <= n; i += W) store(out + i, ACTIVATION(load(gate + i)) * load(up + i));
+  if (i == n) return;
+  Floats g{}, u{};
+  std::memcpy(&g, gate + i, 4 * (n - i)), std::memcpy(&u, up + i, 4 * (n - i));
+  g = ACTIVATION(g) * u;
+  std::memcpy(out + i, &g, 4 * (n - i));
 }
+using Gate = decltype(&activated_times<silu>);
 
 // Cosines and sines of a position's angles. All layers of a step ask for the same ones, so the last few are kept.
 class Rotations {

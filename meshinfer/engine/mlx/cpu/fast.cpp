@@ -10,14 +10,6 @@ using namespace kernels;
 
 namespace {
 
-// Calls work(from, to) for ranges of the rows of `x`: on several threads for a prompt, and on this one for a decode step.
-template <class Work>
-void in_parts(const Rows& x, const Work& work) {
-  const int rows = std::max(1, 32'768 / x.length);  // some 10 microseconds of work
-  if (x.count <= rows) return work(0, x.count);
-  Threads::shared().run((x.count + rows - 1) / rows, [&](int part) { work(part * rows, std::min(x.count, (part + 1) * rows)); });
-}
-
 // Attention of all heads and sequences. `in`: queries, keys, values, then those that exist of: a mask, the index of the
 // last key, sinks.
 std::function<void()> attention(const std::vector<mx::array>& in, mx::array& out, float scale, bool causal, bool masked,
@@ -98,7 +90,7 @@ array rms_norm(const array& x, const std::optional<array>& weight, float epsilon
       std::vector<float> wide, weight_space(x.length);
       float* const to = result.begin(wide);
       const float* const w = weight ? weight->read(0, weight_space.data()) : nullptr;
-      in_parts(x, [&](int first, int end) {
+      in_parts(x.count, x.length, [&](int first, int end) {
         std::vector<float> space(x.length);
         for (int i = first; i < end; ++i)
           kernels::rms_norm(x.read(i, space.data()), w, epsilon, to + (int64_t)i * x.length, x.length);
@@ -131,7 +123,7 @@ array rope(const array& x, int dims, bool traditional, std::optional<float> base
       std::vector<float> wide;
       float* const to = result.begin(wide);
       Rotations rotations(half, base.value_or(1), scale, frequencies);
-      in_parts(x, [&](int first, int end) {
+      in_parts(x.count, x.length, [&](int first, int end) {
         std::vector<float> space(x.length);
         for (int i = first; i < end; ++i) {
           const int position = i % positions + offset[has_own_offsets ? i / per_sequence : 0];

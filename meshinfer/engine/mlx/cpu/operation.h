@@ -114,6 +114,7 @@ class Rows {
     const char* at = base_ + (starts_.empty() ? (int64_t)i * length : starts_[i]) * size;
     if (in_place()) return (const float*)at;
     if (step_ == 1) widen(format_, at, space, length);
+    else if (step_ == 0) std::fill_n(space, length, number(format_, at));
     else for (int k = 0; k < length; ++k) widen(format_, at + k * step_ * size, space + k, 1);
     return space;
   }

@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "elementwise.h"
+#include "large_arrays.h"
 #include "linear.h"
 #include "operation.h"
 #include "threads.h"
@@ -73,27 +74,28 @@ void multiply(const std::vector<Product>& products, const std::vector<const floa
   });
 }
 
-// silu(gate) * up for matrices of the same shape.
-void multiply_gated(const Weights& gate, const Weights& up, const std::vector<const float*>& x, float* out) {
+// activation(gate) * up for matrices of the same shape.
+void multiply_gated(Gate times, const Weights& gate, const Weights& up, const std::vector<const float*>& x, float* out) {
   const int count = (int)x.size();
   if (FewInputs::suits(gate, count)) {
     std::vector<float> right((size_t)count * up.rows);
     multiply({{gate, out}, {up, right.data()}}, x);
-    return silu_times(out, right.data(), out, (int64_t)right.size());
+    return times(out, right.data(), out, (int64_t)right.size());
   }
   // Each thread multiplies a panel of both, so that the second product, as large as the first, is never there as a whole.
   ManyInputs& in = many_inputs();
   in.prepare(gate, x.data(), count, 0, gate.columns);
   const int panels = (gate.rows + N - 1) / N, step = panels_in_share(panels, count);
   Threads::shared().run((panels + step - 1) / step, [&](int share) {
-    static thread_local std::vector<float> right;
-    right.resize((size_t)count * N);
+    static thread_local std::vector<float> kept;
+    kept.resize((size_t)count * N);
+    float* const right = kept.data();  // each use of `kept` would look up the thread's storage
     for (int panel = share * step; panel < std::min(panels, (share + 1) * step); ++panel) {
       float* to = out + panel * N;
       in.multiply(gate, panel, to, gate.rows);
-      in.multiply(up, panel, right.data(), N);
+      in.multiply(up, panel, right, N);
       for (int m = 0; m < count; ++m, to += gate.rows)
-        silu_times(to, right.data() + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
+        times(to, right + (size_t)m * N, to, std::min(N, gate.rows - panel * N));
     }
   });
 }
@@ -220,6 +222,35 @@ bool is_transpose(const array& a) {
   return std::is_sorted(axes.begin(), axes.end());
 }
 
+// x, if `a` is x * sigmoid(x) and not computed yet; else null.
+const array* argument_of_silu(const array& a) {
+  const bool is_silu = is_unevaluated(a, "Multiply") && is_unevaluated(a.inputs()[1], "Sigmoid") &&
+                       a.inputs()[1].inputs()[0].id() == a.inputs()[0].id();
+  return is_silu ? &a.inputs()[0] : nullptr;
+}
+
+bool is_constant(const array& a, float number) {
+  if (is_unevaluated(a, "Broadcast")) return is_constant(a.inputs()[0], number);
+  return a.ndim() == 0 && a.dtype() == mx::float32 && a.status() == array::available && *a.data<float>() == number;
+}
+
+// The other operand, if `a` is this operation with this number and not computed yet; else null.
+const array* operand(const array* a, const char* operation, float number) {
+  if (!a || !is_unevaluated(*a, operation)) return nullptr;
+  return is_constant(a->inputs()[0], number) ? &a->inputs()[1] : is_constant(a->inputs()[1], number) ? &a->inputs()[0] : nullptr;
+}
+
+// x, if `a` is mlx.nn.gelu_approx(x) and not computed yet; else null.
+const array* argument_of_gelu(const array& a) {
+  if (!is_unevaluated(a, "Multiply")) return nullptr;
+  const array *x = operand(&a.inputs()[0], "Multiply", 0.5f), *tangent = operand(&a.inputs()[1], "Add", 1);
+  if (!x || !tangent || !is_unevaluated(*tangent, "Tanh")) return nullptr;
+  const array* const sum = operand(&tangent->inputs()[0], "Multiply", GELU_SLOPE);
+  if (!sum || !is_unevaluated(*sum, "Add") || sum->inputs()[0].id() != x->id()) return nullptr;
+  const array* const cube = operand(&sum->inputs()[1], "Multiply", GELU_CUBE);
+  return cube && is_unevaluated(*cube, "Power") && cube->inputs()[0].id() == x->id() && is_constant(cube->inputs()[1], 3) ? x : nullptr;
+}
+
 bool can_unpack(const array& x, const array& w, const array& scales, const std::optional<array>& biases, int group,
                 int bits, const std::string& mode) {
   return mode == "affine" && biases && bits >= 1 && bits <= 8 && group >= 32 && x.shape(-1) % group == 0 &&
@@ -283,6 +314,10 @@ array experts(const array& x, const array& which, int rows, int bits, int group,
         const int64_t expert = to[order[i]], scales = expert * rows * w.groups() * bytes(w.format);
         w.values += expert * rows * w.pitch;
         if (bits) w.scales += scales, w.biases += scales;
+        if (order[next - 1] - order[i] == next - 1 - i) {  // their results are neighbours, as those of sorted tokens
+          multiply(std::vector<Product>{{w, out + (int64_t)order[i] * each * rows}}, mine);
+          continue;
+        }
         joined.resize(mine.size() * rows);
         multiply(std::vector<Product>{{w, joined.data()}}, mine);
         for (int k = i; k < next; ++k)
@@ -346,36 +381,40 @@ array matmul(const array& a, const array& b, StreamOrDevice device) {
   return mlx(a, b, s);
 }
 
-// silu(gate) * up arrives as (gate * sigmoid(gate)) * up. When it is seen here, the first two steps are never computed, and
-// neither are gate and up by themselves where they are products of the same input, as in most feed-forward layers.
+// In activation(gate) * up, the steps of the activation are never computed one by one. Neither are gate and up by themselves
+// where they are products of the same input, as in most feed-forward layers.
 array multiply(const array& a, const array& b, StreamOrDevice device) {
   const Stream s = to_stream(device);
-  const bool is_silu = is_unevaluated(a, "Multiply") && is_unevaluated(a.inputs()[1], "Sigmoid") &&
-                       a.inputs()[1].inputs()[0].id() == a.inputs()[0].id();
-  if (!is_silu || !is_ours(a, s) || a.shape() != b.shape() || a.dtype() != b.dtype()) {
+  const array *const of_silu = argument_of_silu(a), *const argument = of_silu ? of_silu : argument_of_gelu(a);
+  if (!argument || !is_ours(a, s) || a.shape() != b.shape() || a.dtype() != b.dtype()) {
     static const auto mlx = original(&multiply);
-    return mlx(a, b, s);
+    const auto large = large_product(a, b, s);
+    return large ? *large : mlx(a, b, s);
   }
-  const array& gate = a.inputs()[0];
+  const array& gate = *argument;
+  const Gate times = of_silu ? activated_times<silu> : activated_times<gelu>;
   if (is_unevaluated(gate, "Linear") && is_unevaluated(b, "Linear") && gate.inputs()[0].id() == b.inputs()[0].id()) {
     const Matrix& left = static_cast<const Linear&>(gate.primitive()).matrix;
     const Matrix& right = static_cast<const Linear&>(b.primitive()).matrix;
     if (left.is_like(right) && left.is_stored() && right.is_stored())
-      return Operation::make("GatedLinear", s, a.shape(), a.dtype(), {gate.inputs()[0]}, [left, right](const auto& in, array& out) {
-        return [left = left.weights(), right = right.weights(), x = Rows(in[0]), result = Result(out)] {
+      return Operation::make("GatedLinear", s, a.shape(), a.dtype(), {gate.inputs()[0]}, [times, left, right](const auto& in, array& out) {
+        return [times, left = left.weights(), right = right.weights(), x = Rows(in[0]), result = Result(out)] {
           std::vector<float> space, wide;
           float* const to = result.begin(wide);
-          multiply_gated(left, right, x.read_all(space), to);
+          multiply_gated(times, left, right, x.read_all(space), to);
           result.end(to);
         };
       });
   }
-  return Operation::make("SiluTimes", s, a.shape(), a.dtype(), {gate, b}, [](const auto& in, array& out) {
-    return [gate = Rows(in[0]), up = Rows(in[1]), result = Result(out)] {
-      std::vector<float> wide, g(gate.length), u(gate.length);
+  return Operation::make("Gated", s, a.shape(), a.dtype(), {gate, b}, [times](const auto& in, array& out) {
+    return [times, gate = Rows(in[0]), up = Rows(in[1]), result = Result(out)] {
+      std::vector<float> wide;
       float* const to = result.begin(wide);
-      for (int i = 0; i < gate.count; ++i)
-        silu_times(gate.read(i, g.data()), up.read(i, u.data()), to + (int64_t)i * gate.length, gate.length);
+      in_parts(gate.count, gate.length, [&](int first, int end) {
+        std::vector<float> g(gate.length), u(gate.length);
+        for (int i = first; i < end; ++i)
+          times(gate.read(i, g.data()), up.read(i, u.data()), to + (int64_t)i * gate.length, gate.length);
+      });
       result.end(to);
     };
   });

@@ -51,11 +51,15 @@ class Recurrence : public Operation {
         const int sequence = part / blocks / heads, head = part / blocks % heads, first = part % blocks * most;
         const int rows = std::min(most, width - first);
         const int64_t start = ((int64_t)(part / blocks) * width + first) * depth;
-        StateRows state(from + start, to + start, rows, depth);
+        StateRows state(from + start, to + start, rows, depth, tokens);
         for (int t = 0; t < tokens; ++t) {
           const int64_t token = (int64_t)sequence * tokens + t, own = token * heads + head;
           const int64_t shared = token * key_heads + head / (heads / key_heads);
           float* const results = y + own * width + first;
+          if (t + 1 < tokens) {  // the next token is too far away for the processor to foresee
+            for (int i = 0; i < depth; i += 16) __builtin_prefetch(q[shared + key_heads] + i), __builtin_prefetch(k[shared + key_heads] + i);
+            for (int i = 0; i < rows; i += 16) __builtin_prefetch(v[own + heads] + first + i), __builtin_prefetch(results + heads * width + i, 1);
+          }
           if (mask && !is_real[sequence][t]) std::fill_n(results, rows, 0.0f);
           else state.advance(q[shared], k[shared], v[own] + first, by_column ? g[own] : g[token] + head, by_column,
                              betas ? beta[token] + head : nullptr, results);

@@ -21,11 +21,13 @@ class StateRows {
   static int most_rows(int depth) { return std::max(4, 4096 / depth / 4 * 4); }
 
   // The first token reads the state at `from`. `to` receives the new one, and may be the same.
-  StateRows(const float* from, float* to, int rows, int depth) : from_(from), to_(to), rows_(rows), depth_(depth) {
-    static thread_local std::vector<float> space;
-    space.resize(3 * depth + 2 * (rows + 3));
-    decay_ = space.data(), key_ = decay_ + depth, query_ = key_ + depth;
-    recalled_ = query_ + depth, read_ = recalled_ + rows + 3;
+  StateRows(const float* from, float* to, int rows, int depth, int tokens) : from_(from), end_(to), rows_(rows), depth_(depth) {
+    static thread_local std::vector<Floats> space;
+    space.resize(((rows + 3) * depth + 2 * (rows + 3)) / W + 1);
+    decay_ = (float*)space.data(), key_ = decay_ + depth, query_ = key_ + depth;
+    // MLX's buffers are not aligned, and a store across two cache lines takes twice as long.
+    to_ = tokens > 2 ? query_ + depth : to;
+    recalled_ = query_ + (rows + 1) * depth, read_ = recalled_ + rows + 3;
   }
 
   // `decay`: one number, or one for each column. `beta`: null without the delta rule.
@@ -49,12 +51,14 @@ class StateRows {
     from_ = to_;
   }
 
-  // After the last token: all may have been padding.
+  // Call it after the last token.
   void finish() const {
-    if (from_ != to_) std::copy_n(from_, rows_ * depth_, to_);
+    if (from_ != end_) std::copy_n(from_, rows_ * depth_, end_);
   }
 
  private:
+  static constexpr int AHEAD = 1024;  // numbers that are fetched early: a decode step finds the state in no cache
+
   // Products with a smaller decay could be subnormal, which takes Intel's processors a hundred cycles each.
   static float flushed(float decay) { return decay < 1e-20f ? 0 : decay; }
 
@@ -77,6 +81,7 @@ class StateRows {
       int i = 0;
       for (; i + W <= n; i += W) {
         const Floats key = load(key_ + i), query = load(query_ + i);
+        for (int line = 0; line < 4 * W; line += 16) __builtin_prefetch(row[0] + AHEAD + 4 * i + line);
 #pragma GCC unroll 4
         for (int j = 0; j < 4; ++j) {
           Floats s = load(row[j] + i);
@@ -113,7 +118,7 @@ class StateRows {
   }
 
   const float* from_;
-  float* to_;
+  float *to_, *end_;  // where the next token writes the state, and where it has to be in the end
   int rows_, depth_;
   float *decay_, *key_, *query_;  // of the token; key and query are multiplied by the decay
   float *recalled_, *read_;       // the state times those two

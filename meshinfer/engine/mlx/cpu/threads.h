@@ -7,6 +7,7 @@
 // program has its core. If that goes on, one thread fewer computes. That thread is tried again after a back-off, which grows
 // from 20 ms to a second while the tries fail.
 #pragma once
+#include <algorithm>
 #include <atomic>
 #include <chrono>
 #include <functional>
@@ -121,5 +122,14 @@ class Threads {
   std::atomic<uint64_t> tickets_{0};  // parts << 32 | next part
   std::atomic<int> done_{0};
 };
+
+// Calls work(from, to) for ranges of `count` rows of `length` numbers: on several threads for a prompt, and on this one for a
+// decode step.
+template <class Work>
+void in_parts(int count, int length, const Work& work) {
+  const int rows = std::max(1, 32'768 / length);  // some 10 microseconds of work
+  if (count <= rows) return work(0, count);
+  Threads::shared().run((count + rows - 1) / rows, [&](int part) { work(part * rows, std::min(count, (part + 1) * rows)); });
+}
 
 }  // namespace kernels

@@ -265,8 +265,11 @@ static void test_what_lies_between() {
     rms_norm(x.data(), y.data(), 1e-5f, out.data(), n);
     compare("rms_norm", out, expected);
     for (int i = 0; i < n; ++i) expected[i] = x[i] / (1 + std::exp(-(double)x[i])) * y[i];
-    silu_times(x.data(), y.data(), out.data(), n);
-    compare("silu_times", out, expected);
+    activated_times<silu>(x.data(), y.data(), out.data(), n);
+    compare("silu", out, expected);
+    for (int i = 0; i < n; ++i) expected[i] = x[i] / 2 * (1 + std::tanh(std::sqrt(2 / M_PI) * (x[i] + 0.044715 * std::pow(x[i], 3)))) * y[i];
+    activated_times<gelu>(x.data(), y.data(), out.data(), n);
+    compare("gelu", out, expected);
   }
 }
 
@@ -291,7 +294,7 @@ static void test_recurrence(bool has_beta) {
     constexpr int ROWS = 7;
     std::vector<float> state = normal(ROWS * depth), y(ROWS);
     std::vector<double> expected(state.begin(), state.end());
-    StateRows rows(state.data(), state.data(), ROWS, depth);
+    StateRows rows(state.data(), state.data(), ROWS, depth, 1);
     for (int t = 0; t < 3; ++t) {
       const std::vector<float> q = normal(depth), k = normal(depth), v = normal(ROWS);
       std::vector<float> decay = normal(depth);

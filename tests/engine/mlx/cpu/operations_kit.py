@@ -6,6 +6,7 @@ of plain MLX to a safetensors file, and the tests compare with that.
 
 from __future__ import annotations
 
+import math
 import sys
 import zlib
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import mlx.core as mx
 import numpy as np
+from mlx import nn
 from mlx_lm.models.switch_layers import SwitchLinear
 
 Results = dict[str, mx.array]
@@ -245,6 +247,52 @@ def gate(inputs: Inputs, activations: str) -> Results:
     return results
 
 
+def gelu_gate(inputs: Inputs) -> Results:
+    """The formula of `nn.gelu_approx`, which `mx.compile` would hide, and others that look like it."""
+
+    def gelu(x: mx.array, cubed: mx.array, half: float = 0.5, power: int = 3) -> mx.array:
+        return half * x * (1 + mx.tanh(math.sqrt(2 / math.pi) * (x + 0.044715 * cubed**power)))
+
+    results: Results = {}
+    left, right = inputs.normal(500, 64), inputs.normal(500, 64)
+    for rows in (1, 40):
+        x, y, hidden = 3 * inputs.normal(rows, 500), inputs.normal(rows, 500), inputs.normal(rows, 64) / 4
+        results[f"{rows} rows"] = gelu(x, x) * y
+        results[f"{rows} rows, of products"] = nn.gelu_approx(hidden @ left.T) * (hidden @ right.T)
+        results[f"{rows} rows, another factor"] = gelu(x, x, half=0.6) * y
+        results[f"{rows} rows, another power"] = gelu(x, x, power=2) * y
+        results[f"{rows} rows, another cube"] = gelu(x, y) * y
+    return results
+
+
+def large_arrays(inputs: Inputs) -> Results:
+    """Large enough for several threads."""
+    results: Results = {}
+    others = {
+        "a number": mx.array(0.5),
+        "a row": inputs.normal(300),
+        "a column": inputs.normal(130, 1),
+        "two of them": inputs.normal(2, 1, 1),
+        "bfloat16": inputs.normal(130, 300, dtype=mx.bfloat16),
+        "integers": inputs.below(3, 300),
+    }
+    for layout, x in layouts_of(inputs, 130, 300):
+        for function in (mx.add, mx.multiply, mx.maximum, mx.minimum):
+            results[f"{layout}, {function.__name__}"] = function(x + 1, function(x, x * 2))
+        results[f"{layout}, rows"] = x[inputs.below(260, 2, 70) - 130]
+        results[f"{layout}, joined"] = mx.concatenate([x[:3], x, x[:1]])
+    for name, other in others.items():
+        results[name] = mx.maximum(other, x * other) + other
+    x = inputs.normal(3, 2, 50, 130)
+    results["blocks"] = x[mx.array([2, 0, 0], mx.uint32)]
+    results["negative blocks"] = x[mx.array([-1, 0, -3])]
+    for axis in range(-4, 4):
+        results[f"joined along {axis}"] = mx.concatenate([x, mx.take(x, mx.array([1]), axis), -x], axis)
+    gaps = mx.where(x > 1, mx.nan, x)
+    results["not numbers"] = (mx.isnan(mx.maximum(gaps, 0)) & mx.isnan(mx.minimum(0, gaps))).astype(mx.float32)
+    return results
+
+
 def convolution(inputs: Inputs, weights: str) -> Results:
     results: Results = {}
     for channels, taps, tokens in product((1, 37, 1100), (1, 3, 4), (1, 20)):
@@ -375,6 +423,8 @@ def _cases() -> Iterator[tuple[str, Callable[[Inputs], Results]]]:
         for length in QUERIES:
             kind = f"attention over other {dtype} caches, {length} queries"
             yield kind, partial(attention_over_other_caches, keys=dtype, length=length)
+    yield "gelu(x) * y", gelu_gate
+    yield "large arrays", large_arrays
     yield "experts of a cube", gather_with_a_cube
     for mask, width in product(MASKS, WIDTHS):
         yield f"attention, {mask}, {width} wide", partial(attention, kind=mask, width=width)

@@ -1,0 +1,163 @@
+// Arithmetic and copies of a prompt's float32 arrays, with the same bits as MLX's own functions.
+//
+// MLX computes them in one thread. Most of that time goes to page faults, since a runner returns large buffers to the system.
+// Here all threads compute, and large buffers get huge pages.
+#include "large_arrays.h"
+
+#include <sys/mman.h>
+
+#include <numeric>
+
+#include "mlx/backend/common/utils.h"
+#include "threads.h"
+
+namespace {
+
+using namespace kernels;
+using mx::array;
+
+// For fewer numbers or shorter rows, MLX's loops are as fast.
+bool is_large(size_t size, int row) { return size >= 16'384 && row >= 32; }
+
+template <class Function>
+class Arithmetic : public Operation {
+ public:
+  Arithmetic(mx::Stream stream, const char* name) : Operation(stream, name, nullptr) {}
+
+  void eval_cpu(const std::vector<array>& in, std::vector<array>& outputs) override {
+    array& out = outputs[0];
+    const auto donor = std::find_if(in.begin(), in.end(), [&](const array& a) { return a.flags().row_contiguous && mx::is_donatable(a, out); });
+    if (donor != in.end()) out.copy_shared_buffer(*donor);
+    else out.set_data(mx::allocator::malloc(out.nbytes()));
+    mx::cpu::get_command_encoder(stream()).dispatch([a = Rows(in[0]), b = Rows(in[1]), results = out.data<float>()] {
+      const int n = a.length;
+      in_parts(a.count, n, [&](int first, int end) {
+        std::vector<float> space(2 * n);
+        for (int row = first; row < end; ++row) {
+          const float *left = a.read(row, space.data()), *right = b.read(row, space.data() + n);
+          float* const to = results + (int64_t)row * n;
+#pragma GCC ivdep  // `to` is one of the inputs, or apart from both
+          for (int i = 0; i < n; ++i) to[i] = Function()(left[i], right[i]);
+        }
+      });
+    });
+  }
+};
+
+template <class Function>
+std::optional<array> arithmetic(const char* name, const array& a, const array& b, mx::Stream s, Function) {
+  const array& larger = a.size() > b.size() ? a : b;
+  if (!is_ours(larger, s) || !is_large(larger.size(), larger.shape(-1)) || mx::promote_types(a.dtype(), b.dtype()) != mx::float32)
+    return std::nullopt;
+  for (const array* each : {&a, &b})
+    if (!is_float(*each) || !each->size() || each->is_tracer()) return std::nullopt;
+  std::vector<array> in = mx::broadcast_arrays({a, b}, s);
+  mx::Shape shape = in[0].shape();
+  return array(std::move(shape), mx::float32, std::make_shared<Arithmetic<Function>>(s, name), std::move(in));
+}
+
+void copy_row(const Rows& from, int row, float* to) {
+  if (const float* own = from.read(row, to); own != to) std::copy_n(own, from.length, to);
+}
+
+// The number of rows in one element of this axis.
+int rows_within(const array& a, int axis) {
+  return std::accumulate(a.shape().begin() + axis + 1, a.shape().end() - 1, 1, std::multiplies<>());
+}
+
+// Linux gives huge pages only on request on many systems, Ubuntu among them. Only pages that lie wholly inside the buffer are
+// requested, so it takes no more memory than is counted.
+void request_huge_pages(array& a) {
+  constexpr uintptr_t PAGE = 2 << 20;
+  const size_t size = a.data_size() * a.itemsize();
+  if (size < PAGE || mx::default_device() != mx::Device::cpu) return;
+  const auto start = (uintptr_t)a.data<char>(), first = (start + PAGE - 1) / PAGE * PAGE, end = (start + size) / PAGE * PAGE;
+  if (first < end) madvise((void*)first, end - first, MADV_HUGEPAGE);
+}
+
+}  // namespace
+
+std::optional<array> kernels::large_product(const array& a, const array& b, mx::Stream s) {
+  return arithmetic("Multiply", a, b, s, std::multiplies<>());
+}
+
+namespace mlx::core {
+
+void array::set_data(allocator::Data data) {
+  using Set = void (*)(array*, allocator::Data);
+  static const auto mlx = (Set)symbol_of_mlx("_ZN3mlx4core5array8set_dataENS0_9allocator4DataE");
+  const bool is_owned = data.is_owned();
+  mlx(this, std::move(data));
+  if (is_owned) request_huge_pages(*this);
+}
+
+array add(const array& a, const array& b, StreamOrDevice device) {
+  static const auto mlx = original(&add);
+  const Stream s = to_stream(device);
+  const auto ours = arithmetic("Add", a, b, s, std::plus<>());
+  return ours ? *ours : mlx(a, b, s);
+}
+
+array maximum(const array& a, const array& b, StreamOrDevice device) {
+  static const auto mlx = original(&maximum);
+  const Stream s = to_stream(device);
+  const auto ours = arithmetic("Maximum", a, b, s, [](float x, float y) { return (x != x) | (x > y) ? x : y; });
+  return ours ? *ours : mlx(a, b, s);
+}
+
+array minimum(const array& a, const array& b, StreamOrDevice device) {
+  static const auto mlx = original(&minimum);
+  const Stream s = to_stream(device);
+  const auto ours = arithmetic("Minimum", a, b, s, [](float x, float y) { return (x != x) | (x < y) ? x : y; });
+  return ours ? *ours : mlx(a, b, s);
+}
+
+// Along the first axis: mixtures of experts sort their tokens so.
+array take(const array& a, const array& indices, int axis, StreamOrDevice device) {
+  static const auto mlx = original((array(*)(const array&, const array&, int, StreamOrDevice)) & take);
+  const Stream s = to_stream(device);
+  if (axis != 0 || !is_ours(a, s) || a.dtype() != float32 || a.ndim() < 2 || indices.is_tracer() ||
+      (indices.dtype() != uint32 && indices.dtype() != int32) || !is_large(a.size() / a.shape(0) * indices.size(), a.shape(-1)))
+    return mlx(a, indices, axis, s);
+  Shape shape = indices.shape();
+  shape.insert(shape.end(), a.shape().begin() + 1, a.shape().end());
+  return Operation::make("Gather", s, std::move(shape), float32, {a, in_order(indices, s)}, [](const std::vector<array>& in, array& out) {
+    return [from = Rows(in[0]), each = rows_within(in[0], 0), which = in[1].data<int32_t>(), count = (int)in[1].size(),
+            to = out.data<float>()] {
+      in_parts(count * each, from.length, [&](int first, int end) {
+        for (int row = first; row < end; ++row) {
+          const int index = which[row / each] * each + row % each;
+          copy_row(from, which[row / each] < 0 ? index + from.count : index, to + (int64_t)row * from.length);
+        }
+      });
+    };
+  });
+}
+
+// Along any axis but the last: a convolution's state comes before its inputs so.
+array concatenate(std::vector<array> parts, int axis, StreamOrDevice device) {
+  static const auto mlx = original((array(*)(std::vector<array>, int, StreamOrDevice)) & concatenate);
+  const Stream s = to_stream(device);
+  const int rank = parts.size() > 1 ? parts[0].ndim() : 0, along = axis < 0 ? axis + rank : axis;
+  const auto is_suitable = [&](const array& a) { return is_ours(a, s) && a.dtype() == float32; };
+  const bool ours = along >= 0 && along < rank - 1 && std::all_of(parts.begin(), parts.end(), is_suitable);
+  const array own = mlx(parts, axis, s);  // checks the shapes
+  if (!ours || !is_large(own.size(), own.shape(-1))) return own;
+  return Operation::make("Concatenate", s, own.shape(), float32, std::move(parts), [along](const std::vector<array>& in, array& out) {
+    const int outer = std::accumulate(out.shape().begin(), out.shape().begin() + along, 1, std::multiplies<>());
+    return [parts = std::vector<Rows>(in.begin(), in.end()), outer, all = out.shape(along) * rows_within(out, along),
+            results = out.data<float>()] {
+      int64_t before = 0;
+      for (const Rows& part : parts) {
+        const int own = part.count / outer;
+        in_parts(part.count, part.length, [&](int first, int end) {
+          for (int row = first; row < end; ++row)
+            copy_row(part, row, results + ((int64_t)(row / own) * all + before + row % own) * part.length);
+        });
+        before += own;
+      }
+    };
+  });
+}
+
+}  // namespace mlx::core
