@@ -1,0 +1,111 @@
+"""What an MTP head gains at a given acceptance rate, and what a useless one costs. One stage, in this process.
+
+    python -m scripts.bench.mtp [--model DIRECTORY] [--tokens 200] [--rounds 3] [--rates 0 0.6 0.8 0.9]
+
+The model is a dense Qwen 3.5 in MLX's format without a head; by default that of `linear_attention`. It gets a head of random 4-bit
+weights, which computes as a real one does. Each of its draft tokens is then replaced by the model's own, with the probability of the
+row. So all times are real, but the acceptance rate is assumed. Prompt lookup is off. Rounds alternate; an idle machine is assumed.
+"""
+
+# ruff: noqa: PLC0415 - MLX is imported after `prepare_process`
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import statistics
+import tempfile
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.pipeline.prompt_lookup import PromptLookup
+from meshinfer.wire.records import Sampling
+from scripts.bench import linear_attention
+from scripts.bench.tables import header, row, spread
+
+PROMPT = list(range(100, 132))
+
+
+def add_head(source: Path, directory: Path) -> int:
+    """Link the model into `directory`, and write a head beside it. Returns the model's number of layers."""
+    import mlx.core as mx
+    from mlx import nn
+    from mlx.utils import tree_flatten
+    from mlx_lm.models import qwen3_5
+
+    for path in (source / "config.json", *source.glob("model*.safetensors")):
+        (directory / path.name).symlink_to(path.resolve())
+    arguments = qwen3_5.TextModelArgs.from_dict(json.loads((source / "config.json").read_text())["text_config"])
+    head, width = nn.Module(), arguments.hidden_size
+    head.fc = nn.Linear(2 * width, width, bias=False)
+    head.layers = [qwen3_5.DecoderLayer(replace(arguments, full_attention_interval=1), 0)]
+    head.norm, head.pre_fc_norm_embedding, head.pre_fc_norm_hidden = (nn.RMSNorm(width) for _ in range(3))
+    head.set_dtype(mx.bfloat16)
+    nn.quantize(head, 64, 4)
+    tensors: Any = tree_flatten(head.parameters(), prefix=".mtp")
+    mx.save_safetensors(str(directory / "model-mtp.safetensors"), dict(tensors))
+    return arguments.num_hidden_layers
+
+
+def measure(directory: Path, layers: int, count: int, rounds: int, rates: Sequence[float]) -> None:
+    from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
+    from tests.pipeline.resume_kit import wanted
+
+    class Timed(Pipeline):
+        def _clock(self) -> float:
+            return time.perf_counter()
+
+    pipeline = Timed(Model(SUBJECTS["mlx"], directory, layers), (), context=1024, mtp=True)
+    record = wanted(1, PROMPT, count, Sampling(seed=1))
+    head: Any = pipeline.stages[0].mtp
+    propose, text, chance = head.propose, list[int](), random.Random(0)
+
+    def run(rate: float | None) -> tuple[float, float]:
+        """Tokens per second and per step, after the first token."""
+
+        def assumed(tokens: Sequence[int], *terms: Any) -> list[int]:
+            own = zip(propose(tokens, *terms), text[len(tokens) :], strict=False)
+            return [right if chance.random() < (rate or 0) else token for token, right in own]
+
+        head.propose = assumed
+        session = replace(record, guesses=rate is not None)
+        pipeline.run(session, until=lambda: any(pipeline.origin.emitted.values()))
+        steps, began = len(pipeline.steps), time.perf_counter()
+        (answer,) = pipeline.finish()
+        seconds = time.perf_counter() - began
+        text[:] = *PROMPT, *answer
+        return (count - 1) / seconds, (count - 1) / sum(step.samples for step in pipeline.steps[steps:])
+
+    results: dict[float | None, list[tuple[float, float]]] = {rate: [] for rate in (None, *rates)}
+    for _ in range(rounds):
+        for rate, found in results.items():
+            found.append(run(rate))
+    plain = statistics.median(speed for speed, _ in results[None])
+    header("acceptance rate", "tokens/s", "speedup", "tokens per step")
+    for rate, found in results.items():
+        speeds, per_step = zip(*found, strict=True)
+        name = "no head" if rate is None else f"{rate:.0%}"
+        row(name, spread(speeds), f"{statistics.median(speeds) / plain:.2f}", spread(per_step))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", type=Path)
+    parser.add_argument("--tokens", type=int, default=200)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rates", type=float, nargs="+", default=[0, 0.6, 0.8, 0.9])
+    options = parser.parse_args()
+    source = options.model or linear_attention.stored_model()[0]
+    prepare_process(only_models=True)
+    with tempfile.TemporaryDirectory() as made, patch.object(PromptLookup, "guess", lambda *_: []):
+        measure(Path(made), add_head(source, Path(made)), options.tokens, options.rounds, options.rates)
+
+
+if __name__ == "__main__":
+    main()
