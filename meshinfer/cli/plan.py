@@ -206,6 +206,8 @@ def previews(
         if plans[0].get("prediction"):
             parts.append(Text(figures(plans[0]["prediction"])))
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
+    elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
+        parts.append(Text(f"This context is too long. The model fits with --context {fitting}.", style="bold red"))
     else:
         parts.append(Text("This model cannot be placed now.", style="bold red"))
     parts += [

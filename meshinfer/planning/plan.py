@@ -88,6 +88,8 @@ class Refusal:
     """The whole candidate, if it would be possible but this build cannot run it."""
     prediction: Prediction | None = None
     """Predicted times, if `constraint` is `build`."""
+    fitting_context_tokens: Annotated[int, at_least(0)] = 0
+    """The longest context with which the model could be placed instead. 0: none, or the context is not the obstacle."""
 
 
 @dataclass(frozen=True, slots=True)

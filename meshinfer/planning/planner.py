@@ -103,7 +103,14 @@ def plan(
     if card.is_separate_head:
         return Preview((), (preview_texts.refusal("model", preview_texts.only_a_head(card)),))
     if too_long := context_too_long(card, workload.context_tokens):
-        return Preview((), (preview_texts.refusal("context", too_long),))
+        longest = replace(workload, context_tokens=card.max_context_tokens)
+        instead = plan(
+            topology, card, longest, constraints, may_fetch=may_fetch, prefill_chunk_tokens=prefill_chunk_tokens
+        )
+        shorter = max((each.fitting_context_tokens for each in instead.refusals), default=0)
+        return Preview(
+            (), (preview_texts.beyond_the_model(too_long, longest.context_tokens if instead.plans else shorter),)
+        )
     if missing := missing_layers(topology.nodes, card):
         return Preview((), (preview_texts.refusal("model", preview_texts.nobody_holds(card, topology, missing)),))
     if constraints.activations in {"auto", "bf16", "int8"} and (exact_only := exact_only_nodes(topology)):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence, Sized
+from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_layers, format_seconds
@@ -448,7 +449,16 @@ def cannot_be_cut(topology: Topology, card: ModelCard, alone: Sequence[SeatMemor
         f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. "
         f"{_less_context(fitting_context)}Free memory there, or lower --context or --concurrency."
     )
-    return refusal("cut", text, [each.node_id for each in alone], alone)
+    return replace(
+        refusal("cut", text, [each.node_id for each in alone], alone), fitting_context_tokens=fitting_context
+    )
+
+
+def beyond_the_model(why: str, fitting_context: int) -> Refusal:
+    """Refusal of a context that the model does not support."""
+    return replace(
+        refusal("context", f"{why} {_less_context(fitting_context)}".rstrip()), fitting_context_tokens=fitting_context
+    )
 
 
 def _less_context(fitting: int) -> str:

@@ -84,7 +84,8 @@ def mesh_too_small(problem: Problem) -> Refusal:
     memory = _memory_of(problem, chosen, cuts)
     fitting = fitting_context(problem)
     text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting)
-    return preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
+    refused = preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
+    return replace(refused, fitting_context_tokens=fitting)
 
 
 def fitting_context(problem: Problem) -> int:

@@ -194,6 +194,26 @@ def test_command_fails_if_the_model_cannot_be_placed(planner: ScriptedAgent):
     assert "needs 9.0 GiB and has 2.0 GiB" in result.stdout
 
 
+def test_a_context_that_does_not_fit_is_answered_with_one_that_does(planner: ScriptedAgent):
+    planner.says("/instance/previews", {"previews": [{**REFUSAL, "fitting_context_tokens": 20_480}, REFUSAL]})
+
+    result = run(planner, "--context", "100000")
+
+    assert result.exit_code == 1
+    assert result.stdout.startswith("This context is too long. The model fits with --context 20480.")
+
+
+def test_states_and_snapshots_are_shown_beside_the_kv_cache(planner: ScriptedAgent):
+    assert "SNAPSHOTS" not in run(planner).stdout
+    parts = {"kv_bytes": 700, "state_bytes": 200, "snapshot_bytes": 400}
+    planner.says("/instance/previews", {"previews": [{**CHOICE, "memory": [memory(node) | parts for node in NODES]}]})
+
+    shown = " ".join(run(planner).stdout.split())
+
+    assert "KV CACHE STATE SNAPSHOTS PREFILL" in shown
+    assert "100 B 200 B 400 B" in shown
+
+
 def test_equal_refusals_are_combined_in_one_line():
     alike = [{"error": f"{name} alone: too small", "nodes": [node]} for node, name in ((ANNA, "anna"), (BEN, "ben"))]
     other = {"error": "nobody may", "nodes": []}

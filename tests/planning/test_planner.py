@@ -421,6 +421,18 @@ def test_context_recommended_by_a_refusal_fits(topology, card, workload):
         assert plan(topology, card, replace(roomy, context_tokens=int(named[1])), ANYTHING).plans
 
 
+def test_a_context_beyond_the_model_is_refused_with_one_that_fits():
+    card = replace(model_card([10 * MIB] * 8, kv_elements_per_token=1024), max_context_tokens=32_768)
+    roomy, small = (
+        plan(mesh(node_card("ada", free)), card, Workload(10**6, 1), ANYTHING).refusals[0]
+        for free in (2**32, 200 * MIB)
+    )
+    assert (roomy.constraint, roomy.fitting_context_tokens) == ("context", 32_768)
+    assert 0 < small.fitting_context_tokens < 32_768
+    assert small.explanation.endswith(f"It would fit with --context {small.fitting_context_tokens}.")
+    assert plan(mesh(node_card("ada", 200 * MIB)), card, Workload(small.fitting_context_tokens, 1), ANYTHING).plans
+
+
 def test_refusal_recommends_the_longest_context_if_any_fits():
     card = model_card([10 * MIB] * 8, kv_elements_per_token=1024)  # 2 KiB a token and layer
     small = Workload(context_tokens=4096, concurrency=4)

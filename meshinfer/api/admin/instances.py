@@ -84,6 +84,7 @@ _PREVIEW_KEYS = frozenset(
         *("model_id", "sharding", "instance_meta", "memory_delta_by_node", "memory", "nodes", "seats", "error"),
         *("constraint", "predicted_hop_seconds", "binds", "reason", "topology_digest", "placement", "prediction"),
         "fetches",
+        "fitting_context_tokens",
         "kv_cache",
         "replace",
         "remember",

@@ -103,6 +103,7 @@ def refusal_to_json(model_id: ModelId, refusal: Refusal) -> dict[str, Any]:
         "seats": placement_to_json(refusal.placement)["seats"] if refusal.placement else [],
         "error": refusal.explanation,
         "constraint": refusal.constraint,
+        "fitting_context_tokens": refusal.fitting_context_tokens or None,
         "placement": refusal.placement and placement_to_json(refusal.placement),
         "prediction": refusal.prediction and prediction_to_json(refusal.prediction),
     }
