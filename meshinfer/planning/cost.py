@@ -81,6 +81,8 @@ class LayerWork:
     state_elements: float = 0.0
     shares_cache: bool = False
     """Whether the keys and values are those of an earlier layer."""
+    cache_read_factor: float = 1.0
+    """How much longer a byte of its cache takes than one of floats."""
 
     def active_bytes(self, tokens: int) -> float:
         """Weights that a step with `tokens` tokens reads, which include every expert that at least one token uses.
@@ -216,11 +218,9 @@ def layer_decode_seconds(layer: LayerWork, node: NodeSpeed, batch: int, context:
     read, flops = layer.active_bytes(batch), batch * layer.flops_per_token
     weights_seconds = few_rows_seconds(node, read, batch * layer.active_bytes(1) - read, flops)
     recurrence = node.recurrence(layer.recurrence)
-    cache_bytes = batch * (cached * layer.cache_bytes_per_token + (0.0 if recurrence else layer.state_bytes))
-    attention = max(
-        cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second),
-        batch * cached * layer.attention_flops_per_pair / (node.attention_flops_per_second or node.flops_per_second),
-    )
+    cache_bytes = cached * layer.cache_bytes_per_token * layer.cache_read_factor
+    cache_bytes += 0.0 if recurrence else layer.state_bytes
+    attention = batch * attention_seconds(node, cache_bytes, cached * layer.attention_flops_per_pair)
     state = batch * layer.state_elements * recurrence.step_element_seconds if recurrence else 0.0
     overhead = recurrence.layer_seconds if recurrence else node.layer_overhead_seconds
     graph = 0.0 if layer.is_captured else node.graph_seconds
@@ -237,6 +237,14 @@ def layer_prefill_seconds(layer: LayerWork, node: NodeSpeed, chunk: int, context
         seconds += chunk * layer.state_elements * recurrence.token_element_seconds
         overhead += chunk * recurrence.token_seconds
     return share * seconds + overhead
+
+
+def attention_seconds(node: NodeSpeed, cache_bytes: float, flops: float) -> float:
+    """Attention of one token. With the CPU kernels, reading and arithmetic add up, from 1 to 16 query heads per key."""
+    reading = cache_bytes / (node.cache_bytes_per_second or node.stream_bytes_per_second)
+    if node.attention_flops_per_second:
+        return reading + flops / node.attention_flops_per_second
+    return max(reading, flops / node.flops_per_second)
 
 
 def many_rows_seconds(node: NodeSpeed, read_bytes: float, flops: float) -> float:

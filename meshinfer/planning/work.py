@@ -64,7 +64,17 @@ def layer_work(
         recurrence=recurrence_of(layer),
         state_elements=float(layer.state_elements),
         shares_cache=bool(layer.shared_kv_elements_per_token and not layer.kv_elements_per_token),
+        cache_read_factor=_cache_read_factor(arithmetic, element_bytes, kv_element_bytes or element_bytes),
     )
+
+
+def _cache_read_factor(arithmetic: bool | Arithmetic, element_bytes: int, stored_bytes: float) -> float:
+    """See `LayerWork.cache_read_factor`. Nodes measure attention with 16 bits."""
+    if stored_bytes >= min(2, element_bytes):
+        return 1.0
+    if arithmetic == Arithmetic.AS_STORED:  # a GPU reads 8 bits, writes floats, and reads those
+        return 1 + 2 * element_bytes / stored_bytes
+    return 2 / stored_bytes  # with the CPU kernels, 8 bits take 0.7 to 1.2 of the time of 16
 
 
 def recurrence_of(layer: LayerCard) -> str:

@@ -79,7 +79,7 @@ class NodeSpeed:
     """Fixed time of each layer in each step: a layer has about twenty operations, each dispatched separately."""
     cache_bytes_per_second: Annotated[float, between(0, 1e18)] = 0.0
     """Rate at which attention reads keys and values. 0: the same as for weights. On CPUs it is several times the rate
-    of quantised weights, which have to be unpacked."""
+    of quantised weights, which have to be unpacked. With `attention_flops_per_second`, it excludes the arithmetic."""
     row_bytes_per_second: Annotated[float, between(0, 1e18)] = 0.0
     """Rate at which each further session of a step reads the same weights. 0: it costs nothing more, as on GPUs. A CPU
     unpacks quantised weights again for each row, so there this is about BW, and a batch is no faster than its sessions
@@ -90,7 +90,7 @@ class NodeSpeed:
     graph_seconds: Seconds = 0.0
     """Further time of each layer in a step that is not captured. 0: this engine captures no steps."""
     attention_flops_per_second: Annotated[float, between(0, 1e18)] = 0.0
-    """Arithmetic of attention in a prefill chunk. 0: as `flops_per_second`. Only earlier releases do not measure it."""
+    """Arithmetic of attention. 0: as `flops_per_second`. Only earlier releases do not measure it."""
     recurrences: Annotated[tuple[RecurrenceSpeed, ...], sized(0, 16)] = ()
     """Those that models in the mesh have. They hardly depend on the format of the weights."""
 

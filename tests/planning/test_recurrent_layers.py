@@ -8,6 +8,7 @@ import pytest
 from meshinfer.base.units import MIB
 from meshinfer.planning.cost import StageSpeed, layer_decode_seconds, layer_prefill_seconds, prefill_time
 from meshinfer.planning.measured import node_rates
+from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import plan
 from meshinfer.planning.work import layer_work, model_work
 from meshinfer.planning.workload import Constraints, Workload
@@ -49,6 +50,16 @@ def test_attention_costs_its_own_rate_up_to_the_window():
     layer = layer_work(replace(FULL, kv_tokens_limit=512), False, 2)
     none, window, beyond = (layer_prefill_seconds(layer, FUSED, 256, context) for context in (0, 512, 9000))
     assert beyond == window == pytest.approx(none + 256 * 512 * 8192 / 5e10)
+
+
+def test_attention_takes_as_long_with_8_bits_as_with_16_and_longer_with_32():
+    works = (model_work(with_kv_format(HYBRID, each), True) for each in ("f32", "f16", "q8"))
+    layers = [work.layers[-1] for work in works]
+    wide, half, narrow = (
+        layer_decode_seconds(each, FUSED, 1, 9000) - layer_decode_seconds(each, FUSED, 1, 0) for each in layers
+    )
+    assert half == pytest.approx(narrow) == 9000 * (1024 * 2 / 1e10 + 8192 / 5e10)
+    assert wide - half == pytest.approx(9000 * 1024 * 2 / 1e10)
 
 
 def test_layers_that_share_a_cache_read_it_but_neither_hold_it_nor_run_for_a_prompt():

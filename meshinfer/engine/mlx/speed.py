@@ -8,7 +8,7 @@ in a seat (`random_stage`). The results are the rates and times that the cost mo
 | decode steps of very narrow layers, with few and with many layers | overhead per step `o`, overhead per layer `l` |
 | the same steps, not captured (`captured_steps`) | time per layer to build a graph |
 | a decode step over more weights than any cache holds | stream rate: bytes of a layer / (time of a layer − l), without o |
-| the same step with a long context | cache rate: bytes of keys and values / additional time |
+| the same step with a long context | cache rate: bytes of keys and values / additional time, without its arithmetic |
 | the same step for two sessions | row rate: bytes of a layer / additional time |
 | a short and a long prefill chunk | FLOP/s: additional work / additional time of the long one |
 | what remains of the chunk's time | pass rate: bytes of a layer / that time |
@@ -137,8 +137,10 @@ class _Probe:
         end = self._now() + seconds
         step_overhead, layer_overhead, graph = self._overheads(0.15 * seconds)
         sampling = self._sampling(0.03 * seconds)
-        flops, whole, attention = self._prefill(0.45 * (end - self._now()), step_overhead, layer_overhead + graph)
-        decode, stream, cache, row = self._decode(end - self._now(), step_overhead, layer_overhead)
+        attention = self._attention(0.1 * seconds)
+        flops, whole = self._prefill(0.45 * (end - self._now()), step_overhead, layer_overhead + graph)
+        attention = attention or flops
+        decode, stream, cache, row = self._decode(end - self._now(), step_overhead, layer_overhead, attention)
         speed = NodeSpeed(
             stream_bytes_per_second=stream,
             flops_per_second=flops,
@@ -174,7 +176,7 @@ class _Probe:
         return max(0.0, few - NARROW_LAYERS[0] * layer), layer, graph
 
     def _decode(
-        self, allowed_seconds: float, step_overhead: float, layer_overhead: float
+        self, allowed_seconds: float, step_overhead: float, layer_overhead: float, attention: float
     ) -> tuple[Times, float, float, float]:
         """Returns the times of a step, and three rates in bytes per second: stream, cache and row."""
         end = self._now() + allowed_seconds
@@ -193,13 +195,12 @@ class _Probe:
         stage.fill_context()
         full = self._steps(stage, end - self._now()).median
         longer = full - step_overhead - in_layers * few / layers
-        cache = few * stage.context_bytes / longer if longer > _NOISE_SHARE * full else 0.0
+        reading = max(longer - few * self._attention_flops(1) / attention, _LEAST_SHARE_LEFT * longer)
+        cache = few * stage.context_bytes / reading if longer > _NOISE_SHARE * full else 0.0
         return empty, stream, cache, layers * stage.layer_bytes / second if second > _NOISE_SHARE * step else 0.0
 
-    def _prefill(
-        self, allowed_seconds: float, step_overhead: float, layer_overhead: float
-    ) -> tuple[float, float, float]:
-        """Returns FLOP/s, the pass rate in bytes per second (0: too little to measure), and the FLOP/s of attention.
+    def _prefill(self, allowed_seconds: float, step_overhead: float, layer_overhead: float) -> tuple[float, float]:
+        """Returns FLOP/s, and the pass rate in bytes per second (0: too little to measure).
 
         On a slow machine the long chunk is shortened until it fits into the allowed time.
         """
@@ -209,17 +210,27 @@ class _Probe:
         overhead = layer_overhead + step_overhead / CHUNK_LAYERS
         few, many = (
             self._layer_seconds(stage, count, share * (allowed_seconds - (self._now() - begin)), overhead)
-            for count, share in ((short, 0.25), (long, 0.75))
+            for count, share in ((short, 0.3), (long, 1.0))
         )
         # Through noise, the long chunk may seem to take hardly longer than the short one.
         grew = max(many - few, _LEAST_SHARE_LEFT * many)
         flops = (self._flops(long) - self._flops(short)) / grew
         before = many - self._flops(long) / flops
+        return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
+
+    def _attention(self, allowed_seconds: float) -> float:
+        """FLOP/s of attention; 0: too little to measure. The MLP is narrow, because its noise would hide the difference."""
+        shape = replace(self._shape, intermediate=NARROW.intermediate)
+        stage = random_stage(self._packing, shape, 1, self._dtype, self._platform)
+        tokens = SHORT_CHUNK_TOKENS if self._platform.is_cpu else CHUNK_TOKENS  # fewer would leave most of a GPU idle
+        first = self._repeat(partial(stage.prefill, tokens), 0.3 * allowed_seconds).median
         stage.fill_context()
-        later = self._repeat(partial(stage.continue_prefill, short), allowed_seconds - (self._now() - begin)).median
-        longer = later / CHUNK_LAYERS - overhead - few
-        attention = short * CONTEXT_TOKENS * 4 * self._shape.hidden / longer if longer > _NOISE_SHARE * few else flops
-        return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0, attention
+        longer = self._repeat(partial(stage.continue_prefill, tokens), 0.7 * allowed_seconds).median - first
+        return self._attention_flops(tokens) / longer if longer > _NOISE_SHARE * first else 0.0
+
+    def _attention_flops(self, tokens: int) -> float:
+        """FLOPs with which one layer attends to a filled context."""
+        return tokens * CONTEXT_TOKENS * 4 * self._shape.hidden
 
     def _chunk_tokens(self, prefill: Callable[[int], None], allowed_seconds: float) -> int:
         """The longest chunk of which several runs fit into the time."""

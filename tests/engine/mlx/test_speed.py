@@ -69,7 +69,8 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
             clock.seconds += len(own) * (stage.layer_bytes / stream + layer + state)
         elif stage.shape.hidden == SMALL.hidden:  # narrow layers take no time, so there are no overheads
             weights = stage.layer_bytes * (1 / stream + (stage.rows - 1) / row)
-            clock.seconds += len(own) * (weights + (0 if own[0].empty() else stage.context_bytes / cache))
+            context = stage.context_bytes / cache + CONTEXT_TOKENS * 4 * SMALL.hidden / attention
+            clock.seconds += len(own) * (weights + (0 if own[0].empty() else context))
 
     def prefill(stage: RandomStage, tokens: int) -> None:
         wait()
@@ -83,7 +84,7 @@ def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytes
             clock.seconds += matrices + tokens * (token + stage.state_elements * token_element)
         else:
             prefill(stage, tokens)
-            clock.seconds += CHUNK_LAYERS * tokens * CONTEXT_TOKENS * 4 * SMALL.hidden / attention
+            clock.seconds += tokens * CONTEXT_TOKENS * 4 * SMALL.hidden / attention
 
     monkeypatch.setattr(RandomStage, "state_elements", property(lambda stage: stage.layer_weights // 4))
     monkeypatch.setattr(RandomStage, "continue_prefill", continue_prefill)
