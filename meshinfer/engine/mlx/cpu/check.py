@@ -75,6 +75,8 @@ def _errors() -> dict[str, float]:
         compare(mode, keys, mx.clip(keys, k - mx.abs(k).max() / steps, k + mx.abs(k).max() / steps))
     x = mx.random.normal((5, 96))
     compare("rms_norm", mx.fast.rms_norm(x, None, 1e-5), x * mx.rsqrt((x * x).mean(axis=-1, keepdims=True) + 1e-5))
+    for function in (mx.sigmoid, mx.tanh, mx.erf, mx.exp):  # MLX computes float64 itself
+        compare("activations", function(x), function(x.astype(mx.float64)).astype(mx.float32))
     x, taps = mx.random.normal((1, 9, 70)), mx.random.normal((70, 4, 1))
     compare(
         "conv1d", mx.conv1d(x, taps, groups=70), mx.stack([x[:, j : j + 6] * taps[:, j, 0] for j in range(4)]).sum(0)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import io
 import math
+import re
 from collections.abc import Callable
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 import pytest
+from mlx import nn
 
-from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.platform import prepare_process, uses_gpu_path
 from tests.engine.mlx.cpu.operations_kit import Inputs, layouts_of
 
 pytestmark = pytest.mark.skipif(prepare_process().kernels.path is None, reason=prepare_process().kernels.told)
@@ -47,3 +50,14 @@ def test_a_result_depends_neither_on_layout_nor_on_position(name: str) -> None:
         flat = np.array(x).ravel()
         np.testing.assert_array_equal(np.array(ours(x)).ravel()[3:], ours(mx.array(flat[3:])), layout)
         np.testing.assert_array_equal(np.array(x).ravel(), flat, "the input has changed")
+
+
+@pytest.mark.skipif(uses_gpu_path(), reason="`mx.compile` hides the steps of an activation")
+@pytest.mark.parametrize("activation", [nn.silu, nn.gelu_approx], ids=["silu", "gelu"])
+@pytest.mark.parametrize("rows", [1, 300])
+def test_a_gated_layer_is_one_operation(activation: Callable[[mx.array], mx.array], rows: int) -> None:
+    """The kernels recognise MLX's formulas, which a new version may change."""
+    inputs, graph = Inputs("gated"), io.StringIO()
+    x, gate, up = inputs.normal(rows, 64), inputs.normal(96, 64), inputs.normal(96, 64)
+    mx.export_to_dot(graph, activation(x @ gate.T) * (x @ up.T))
+    assert re.findall(r'label ="(\w+)"', graph.getvalue()) == ["GatedLinear"]
