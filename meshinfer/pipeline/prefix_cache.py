@@ -49,6 +49,10 @@ and then have to connect. If a client has disconnected, a new request may wait t
 _LEAST_EVICTED_PART = 4
 """An entry that is truncated loses at least a quarter, because the rest has to be copied each time."""
 
+_LOG_ENDS_PART = 8
+"""For models with snapshots, the ends of logs may take an eighth of the memory from the prefix cache. Without them, a failover
+computes again from the latest snapshot."""
+
 _COMPARED_TOKENS = 256
 """Tokens that are compared at once."""
 
@@ -176,8 +180,6 @@ class SessionTable(Generic[_Cache]):
         """Memory that is reserved for snapshots. They also use what the running sessions leave."""
         self.keeps_log_ends = False
         """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
-        self.log_end_tokens = 0
-        """With `keeps_log_ends`: so much of a log is worth more than the caches of ended sessions."""
         self._running: dict[int, Trace] = {}
         """Sessions that a step has started and none has ended, by number."""
         self._kept: list[KeptCaches[_Cache]] = []
@@ -357,7 +359,7 @@ class SessionTable(Generic[_Cache]):
                 excess -= kept.log.size_bytes
                 kept.log = None
         if self.keeps_log_ends:
-            excess -= self._evict_logs(others, excess, self.log_end_tokens)
+            excess -= self._evict_logs(others, excess, max(0, limit) // (_LOG_ENDS_PART * max(1, len(others))))
         excess -= self._evict_snapshots(excess, MAIN_SNAPSHOTS)
         for kept in ended:
             while excess > 0 and kept in self._kept:
@@ -366,15 +368,15 @@ class SessionTable(Generic[_Cache]):
         excess -= self._evict_logs(others, excess)
         self._evict_snapshots(excess)
 
-    def _evict_logs(self, owners: Sequence[Trace | KeptCaches[_Cache]], size_bytes: int, spared_tokens: int = 0) -> int:
-        """Drop logs, or their beginnings, to free `size_bytes`. Returns the freed bytes."""
+    def _evict_logs(self, owners: Sequence[Trace | KeptCaches[_Cache]], size_bytes: int, spared: int = 0) -> int:
+        """Drop logs, or their beginnings, to free `size_bytes`, but not the last `spared` bytes of each. Returns the freed bytes."""
         freed = 0
         for one in owners:
             if freed < size_bytes and one.log:
                 before = one.log.size_bytes
                 if self.keeps_log_ends:  # at least a part, because the rest is copied
                     left = before - max(size_bytes - freed, before // _LEAST_EVICTED_PART)
-                    one.log.keep_end(left, spared_tokens)
+                    one.log.keep_end(max(left, spared))
                 else:
                     one.log = None
                 freed += before - (one.log.size_bytes if one.log else 0)

@@ -40,10 +40,10 @@ class ReplayLog:
         for data, spec in zip(self._data, self._specs, strict=False):
             del data[(self.length - self.start) * spec.size_bytes :]
 
-    def keep_end(self, most_bytes: int, least_tokens: int = 0) -> None:
-        """Drop the first outputs, so that at most `most_bytes` are left, or `least_tokens` if that is more."""
+    def keep_end(self, most_bytes: int) -> None:
+        """Drop the first outputs, so that at most `most_bytes` are left."""
         token_bytes = sum(spec.size_bytes for spec in self._specs)
-        dropped = self.length - self.start - max(least_tokens, most_bytes // max(1, token_bytes))
+        dropped = self.length - self.start - max(0, most_bytes) // max(1, token_bytes)
         if dropped <= 0:
             return
         for index, spec in enumerate(self._specs):

@@ -297,7 +297,6 @@ class PipelineStage(EngineStage):
         sessions = self._sessions
         chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, sessions.max_sessions)
         sessions.token_bytes = sessions.fixed_bytes = sessions.snapshot_bytes = 0
-        sessions.log_end_tokens = self._max_tokens  # about the chunks that are in flight
         self._knows_cache_sizes = bool(self.cache_sizes)
         for size in self.cache_sizes:
             sessions.fixed_bytes += size.state_bytes
