@@ -49,6 +49,9 @@ and then have to connect. If a client has disconnected, a new request may wait t
 _LEAST_EVICTED_PART = 4
 """An entry that is truncated loses at least a quarter, because the rest has to be copied each time."""
 
+_LAST_SNAPSHOTS = 2
+"""An entry is truncated only when it has no more snapshots than those of its prompt's end and its system prompt."""
+
 _LOG_ENDS_PART = 8
 """For models with snapshots, the ends of logs may take an eighth of the memory from the prefix cache. Without them, a failover
 computes again from the latest snapshot."""
@@ -363,7 +366,10 @@ class SessionTable(Generic[_Cache]):
         excess -= self._evict_snapshots(excess, MAIN_SNAPSHOTS)
         for kept in ended:
             while excess > 0 and kept in self._kept:
-                self._evict(kept, self._tokens_to_free(kept, excess))
+                if len(kept.snapshots) > _LAST_SNAPSHOTS:
+                    kept.snapshots.popitem()
+                else:
+                    self._evict(kept, self._tokens_to_free(kept, excess))
                 excess = self.size_bytes - limit
         excess -= self._evict_logs(others, excess)
         self._evict_snapshots(excess)
