@@ -55,6 +55,9 @@ class _Block(Block):
         elements = CacheElements(-(-width // ratio), fixed, widths // ratio)
         return WrappedCache([window, *(PoolingCache(ratio) for _ in range(pools))], elements)
 
+    def sometimes_read(self) -> Sequence[nn.Module]:
+        return (self.layer.attn,)
+
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         window = cache.inner[0] if self.layer.attn.compress_ratio else cache.inner
         mask = window.make_mask(tokens.shape[1], window_size=self.args.sliding_window, return_array=True)

@@ -1,6 +1,9 @@
 """DeepSeek-V4.1 with its n-gram tables (Engram), which mlx-vlm reads row by row from the disk.
 
-A few layers compress keys and select among them, and the following ones use their results. Those stay on one stage.
+A few layers compress keys or select among them, and the following ones use their results. Those stay on one stage.
+
+The last 20 layers all read the keys of layer 20, and would need 150 GB on one node in 4 bits. So each later layer that selects
+keeps a replica of these keys, and can begin a stage. Each token carries its own key there, and its candidates for the selection.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ _HISTORY_ELEMENTS = 4
 
 
 class Model(TextModel):
-    """Carries [batch, length, streams, width], and the weights [batch, length, streams] with which the next layer mixes them.
+    """Carries for each token: its streams, the weights with which the next layer mixes them, its key and its candidates.
 
     Raises:
         ValueError: the tables are there, but not the tokenizer from which their hashes are derived.
@@ -36,10 +39,11 @@ class Model(TextModel):
     def embed(self, tokens: mx.array) -> Sequence[mx.array]:
         first_only = (mx.arange(self.streams) == 0).astype(mx.float32)
         mix = mx.broadcast_to(first_only, (*tokens.shape, self.streams))
-        return streams(self.embed_tokens(tokens), self.streams), mix
+        hidden, unused = self.embed_tokens(tokens), (*tokens.shape, 1)
+        return streams(hidden, self.streams), mix, mx.zeros(unused, hidden.dtype), mx.zeros(unused, mx.int32)
 
     def logits(self, carried: Sequence[mx.array]) -> mx.array:
-        return self.lm_head(self.norm(self.layers[-1].layer.hc_pre(*carried)))
+        return self.lm_head(self.norm(self.layers[-1].layer.hc_pre(*carried[:2])))
 
 
 class _Block(Block):
@@ -48,7 +52,7 @@ class _Block(Block):
             _first_source(language.config, later) > index for later in range(index + 1, len(language.layers))
         )
         super().__init__(language.layers[index], hands_on=not self_contained)
-        self.args = language.config
+        self.args, self.has_replica = language.config, index in _replicas(language.config)
         self.hashes: Any = language.engram_hash if self.layer.engram is not None else None
 
     def make_cache(self) -> WrappedCache:
@@ -56,7 +60,7 @@ class _Block(Block):
 
         args, attention = self.args, self.layer.attn
         ratio, fixed, per_token = attention.compress_ratio, args.sliding_window * args.head_dim, 0
-        if ratio and attention.is_kv_source:
+        if self.has_replica or (ratio and attention.is_kv_source):
             per_token, fixed = -(-(args.head_dim + args.index_head_dim) // ratio), fixed + 2 * ratio * args.head_dim
         if self.layer.engram is not None:
             per_token += _HISTORY_ELEMENTS
@@ -65,23 +69,61 @@ class _Block(Block):
         return WrappedCache(DeepseekV41Cache(args.num_hidden_layers), elements, views=("compress", "keys"))
 
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:
-        (hidden, mix), inner = carried, cache.inner
+        (hidden, mix, keys, candidates), inner, args = carried, cache.inner, self.args
+        index, length = self.layer.layer_idx, tokens.shape[1]
         if self.hashes is not None:
             rows = self.hashes(tokens, cache.offset, inner)[:, :, self.layer.engram.layer_hash_index]
             hidden = self.layer.engram(hidden, rows)
         vars(inner).update(vars(handoff))
-        outputs = self.layer(hidden, mix, None, inner)
+        if self.has_replica:
+            inner.compress_kv = inner.append_compressed(index, keys[..., : args.head_dim])
+            inner.index_k = inner.append_index_keys(index, keys[..., args.head_dim :])
+            inner.candidates = _as_mask(candidates, args.candidate_block_size, cache.offset + length)
+        hidden, mix = self.layer(hidden, mix, None, inner)
+        if args.compress_ratios[index] == 1 and index in args.kv_source_layer_ids and inner.index_k is not None:
+            keys = mx.concatenate([inner.compress_kv[:, -length:], inner.index_k[:, -length:]], axis=-1)
+        if index == args.candidate_source_layer_id and inner.candidates is not None:
+            candidates = _as_blocks(inner.candidates, args.candidate_block_size, args.candidate_topk_blocks)
         vars(handoff).update({name: getattr(inner, name) for name in inner.HANDOFF})
         inner.reset_handoff()
-        inner.advance(tokens.shape[1])
-        return outputs
+        inner.advance(length)
+        return hidden, mix, keys, candidates
+
+
+def _as_blocks(mask: mx.array, block_size: int, count: int) -> mx.array:
+    """The numbers of the blocks of positions that `mask` allows, padded with -1 to `count`."""
+    allowed = mask[..., ::block_size]
+    numbers = mx.where(allowed, mx.arange(allowed.shape[-1]), -1)
+    numbers = mx.pad(numbers, [(0, 0), (0, 0), (max(0, count - allowed.shape[-1]), 0)], constant_values=-1)
+    return mx.topk(numbers, count, axis=-1)
+
+
+def _as_mask(blocks: mx.array, block_size: int, positions: int) -> mx.array:
+    count = -(-positions // block_size)
+    places = mx.where(
+        blocks < 0, count, mx.minimum(blocks, count)
+    )  # they come from another node, and MLX checks no index
+    allowed = mx.put_along_axis(mx.zeros((*blocks.shape[:2], count + 1), mx.bool_), places, mx.array(True), axis=-1)
+    return mx.repeat(allowed, block_size, axis=-1)[..., :positions]
+
+
+def _replicas(args: Any) -> set[int]:
+    """The layers that select among the keys of an earlier one, if these are one for each token."""
+    keys, selections, ratios = args.kv_source_layer_ids, args.index_source_layer_ids, args.compress_ratios
+    sources = {layer: max((key for key in keys if key <= layer), default=layer) for layer in selections}
+    return {
+        layer
+        for layer, source in sources.items()
+        if source < layer < len(ratios) and source in selections and ratios[source] == ratios[layer] == 1
+    }
 
 
 def _first_source(args: Any, layer: int) -> int:
     """The earliest layer whose keys or selection `layer` uses; itself if there is none."""
-    if not args.compress_ratios[layer]:
+    replicas = _replicas(args)
+    if not args.compress_ratios[layer] or layer in replicas:
         return layer
-    keys, selections = set(args.kv_source_layer_ids), set(args.index_source_layer_ids)
+    keys, selections = replicas.union(args.kv_source_layer_ids), set(args.index_source_layer_ids)
     sources = [keys, selections]
     if layer in selections:
         sources += [keys & selections, {args.candidate_source_layer_id}]

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import mlx.core as mx
+from mlx import nn
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
@@ -54,6 +55,9 @@ class _Block(Block):
         width, pool = args.index_head_dim, args.index_kpool
         elements = CacheElements(args.kv_lora_rank + 1 + -(-width // pool), fixed=2 * pool * width)
         return WrappedCache([KVCache(), KVCache(), PoolingCache(pool), None], elements)
+
+    def sometimes_read(self) -> Sequence[nn.Module]:
+        return () if self.layer.is_linear else (self.layer.self_attn,)
 
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         hidden, handoff.selected = self.layer(carried[0], None, cache.inner, getattr(handoff, "selected", None))

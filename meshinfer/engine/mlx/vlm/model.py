@@ -19,6 +19,7 @@ from typing import Any
 import mlx.core as mx
 from mlx import nn
 
+from meshinfer.engine.mlx.structure import arrays_in
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 
 Handoff = SimpleNamespace
@@ -38,12 +39,20 @@ class Block(nn.Module):
     def make_cache(self) -> WrappedCache:
         raise NotImplementedError
 
+    def sometimes_read(self) -> Sequence[nn.Module]:
+        """Modules that only some steps read, such as an indexer in long contexts."""
+        return ()
+
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:
         """Returns the carried arrays for the next block. `cache.offset` is the position of the first token."""
         raise NotImplementedError
 
     def __call__(self, *carried: mx.array, tokens: mx.array, cache: WrappedCache, handoff: Handoff | None) -> Any:
         handoff = Handoff() if handoff is None else handoff
+        if not cache.offset and (needed := list(arrays_in([each.parameters() for each in self.sometimes_read()]))):
+            # The engine loads and counts the parameters on which a first step depends.
+            first: Any = mx.depends(carried[0], needed)
+            carried = (first, *carried[1:])
         outputs = self.run(carried, tokens, cache, handoff)
         cache.offset += tokens.shape[1]
         cache.element_bytes = outputs[0].dtype.size

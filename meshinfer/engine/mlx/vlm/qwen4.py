@@ -58,10 +58,13 @@ class _Block(Block):
             fixed += self.layer.ple.short_conv_state_len * args.hc_count * args.hidden_size + 4 * args.ngram_size
         return WrappedCache(ArraysCache(4 if self.ngrams else 2), CacheElements(fixed=fixed, recurrence="delta"))
 
+    def sometimes_read(self) -> Sequence[nn.Module]:
+        return self.ngrams.resident if self.ngrams else ()
+
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:  # noqa: ARG002
         hidden, length = carried[0], tokens.shape[1]
         if self.ngrams:
-            hidden = self.ngrams.prepare(hidden)
+            self.ngrams.prepare()
         positions = mx.broadcast_to(mx.arange(cache.offset, cache.offset + length), tokens.shape)
         mask = None if self.layer.is_linear or length == 1 else "causal"
         return (self.layer(hidden, tokens, mask, cache.inner, positions),)
@@ -78,15 +81,12 @@ class _NgramTables:
         self._constants = {name: files.mapped(embedding[name]) for name in _HASH_CONSTANTS}
         shards: list[nn.Module] = embedding.ngram_embedding.shards
         shards[:] = [MappedEmbedding.of(shard, files) or shard for shard in shards]
-        self._resident = [shard for shard in shards if type(shard) in (nn.Embedding, nn.QuantizedEmbedding)]
+        self.resident = [shard for shard in shards if type(shard) in (nn.Embedding, nn.QuantizedEmbedding)]
         """Those that are converted when they are loaded, as FP8 is. mlx-vlm itself maps unquantised ones."""
 
-    def prepare(self, hidden: mx.array) -> mx.array:
-        """Call this before each step. Returns the layer's input."""
+    def prepare(self) -> None:
+        """Call this before each step."""
         for name, stored in self._constants.items():
             if stored is not None:
                 least = 1 if name == "ngram_heads_vocab_sizes" else 0  # a divisor, also in a hole
                 vars(self._embedding)[name] = mx.array(np.maximum(stored, least))
-        # A step reads only some shards. With this dependency all are loaded and counted.
-        needed = [shard[name] for shard in self._resident for name in shard.parameters()]
-        return mx.depends(hidden, needed) if needed else hidden  # pyright: ignore[reportReturnType]
