@@ -38,24 +38,27 @@ class IntegerPanels {
 
   // out[m * stride + r] for up to ROWS rows of weights from `row` on. The columns before `from` are in it already.
   void multiply(const Weights& w, int row, float* out, int64_t stride) const {
-    static thread_local Panel panel;
+    static thread_local Panel kept_panel;
     // Not `out` itself: its rows are far apart, so they would evict each other from the caches.
-    static thread_local std::vector<Totals> totals;
-    totals.assign(tile_count_, Totals{});
+    static thread_local std::vector<Totals> kept_totals;
+    kept_totals.assign(tile_count_, Totals{});
+    Panel* panel = &kept_panel;
+    Totals* const totals = kept_totals.data();
+    asm("" : "+r"(panel));  // else GCC looks the thread's address up for each call
     const Kind kind = kind_of(w);
     const Tile* tile = tiles_.data();
     NextPanel next(w, row + ROWS, from_, to_, tile_count_ * (to_ - from_) / kind.group);
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);
       const bool is_last = from + depth == to_;
-      kind.unpack(w, row, from, depth, panel);
+      kind.unpack(w, row, from, depth, *panel);
       fetch_groups(w, row + ROWS, from);
       for (int t = 0, m = 0; t < tile_count_; ++t, ++tile) {
         const int count = first_input(t + 1) - m;
         if (is_last)
           for (int i = 0; i < count; ++i)
             for (int r = 0; r <= ROWS; r += 16) __builtin_prefetch(out + (m + i) * stride + r, 1);
-        kind.products[(count - 1) / STEP](*tile, panel, depth, totals[t].sums, next);
+        kind.products[(count - 1) / STEP](*tile, *panel, depth, totals[t].sums, next);
         if (is_last) write(totals[t], count, std::min(ROWS, w.rows - row), out + m * stride, stride);
         m += count;
       }
@@ -300,7 +303,8 @@ class IntegerPanels {
 #else
 #pragma GCC unroll 4  // 3 % faster
     for (int64_t i = 0, k = (int64_t)g * (GROUP / 2); i < GROUP / 2; ++i, ++k) {
-      __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 2)), 0, 2);  // long prompts exceed the second-level cache
+      // Long prompts exceed the second-level cache. Their tiles are almost full.
+      if constexpr (M > 2 * INPUTS / 3) __builtin_prefetch((const char*)(&x + 1) + k * (sizeof x / (DEPTH / 2)), 0, 2);
       WidePairs weights[REGISTERS];
       for (int part = 0; part < REGISTERS; ++part) weights[part] = load<WidePairs>(panel.words[k] + part * W);
 #pragma GCC unroll 12
