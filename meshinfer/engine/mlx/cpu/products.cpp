@@ -406,7 +406,8 @@ array multiply(const array& a, const array& b, StreamOrDevice device) {
         };
       });
   }
-  return Operation::make("Gated", s, a.shape(), a.dtype(), {gate, b}, [times](const auto& in, array& out) {
+  // describe.py reads the first name.
+  return Operation::make(of_silu ? "SiluTimes" : "GeluTimes", s, a.shape(), a.dtype(), {gate, b}, [times](const auto& in, array& out) {
     return [times, gate = Rows(in[0]), up = Rows(in[1]), result = Result(out)] {
       std::vector<float> wide;
       float* const to = result.begin(wide);
