@@ -295,7 +295,9 @@ def test_every_model_type_has_the_same_bits(tmp_path, variant):
         # mlx-lm sorts the experts of 32 rows.
         if stage.structure.batches and any(compare(stage, [5])) and any(compare(stage, [1, 2, 3, 7] * 8)):
             captured.add(name)
-    assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral", "qwen3_5", "qwen3_5_moe", "gpt_oss", "lfm2"}
+    assert captured >= {"llama", "qwen2", "qwen3", "phi3", "mixtral"}
+    if variant == "plain":  # some of these are too narrow for quantization
+        assert captured >= {"qwen3_5", "qwen3_5_moe", "gpt_oss", "lfm2"}
 
 
 @pytest.mark.slow
