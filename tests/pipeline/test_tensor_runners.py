@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.topology.placement import DIRECT, RING, ChannelKind
-from meshinfer.wire.records import OpenSession, Token
+from meshinfer.wire.records import OpenSession, PromptOutline, Token
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Rebind
 from tests.pipeline.pipeline_kit import PipelineUnderTest, plain_greedy, session, write_tiny_llama
 
@@ -136,3 +136,19 @@ def test_stages_of_a_pipeline_can_be_rings(start_group: StartGroup, model: Path)
     records = [origin.open(session([n, *PROMPT[: 3 * n]], 12)) for n in range(1, 8)]
     for record in records:
         assert origin.ids(record) == plain_greedy(model, record.token_ids, 12)
+
+
+@pytest.mark.slow
+def test_all_ranks_restore_the_same_snapshot(tmp_path: Path) -> None:
+    windows = ["sliding_attention", "full_attention"] * 3
+    model = write_tiny_llama(tmp_path / "windows", sliding_window=6, layer_types=windows)
+    group = PipelineUnderTest(model, ranks=2)
+    try:
+        origin = group.origin()
+        for prompt, cached_tokens in ((PROMPT, 0), (PROMPT, 39), ([*PROMPT[:36], 1, 2], 34)):
+            record = origin.open(session(prompt, 4, outline=PromptOutline(system_end=34)))
+            tokens = [origin.next_token(record) for _ in range(4)]
+            assert [token.token_id for token in tokens] == plain_greedy(model, prompt, 4)
+            assert tokens[0].cached_tokens == cached_tokens
+    finally:
+        group.close()
