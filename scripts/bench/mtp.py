@@ -1,10 +1,12 @@
 """What an MTP head gains at a given acceptance rate, and what a useless one costs. One stage, in this process.
 
-    python -m scripts.bench.mtp [--model DIRECTORY] [--tokens 200] [--rounds 3] [--rates 0 0.6 0.8 0.9]
+    python -m scripts.bench.mtp [--model DIRECTORY] [--tokens 200] [--rounds 3] [--rates 0 0.6 0.8 0.9] [--links 0.05]
 
-The model is a dense Qwen 3.5 in MLX's format without a head; by default that of `linear_attention`. It gets a head of random 4-bit
-weights, which computes as a real one does. Each of its draft tokens is then replaced by the model's own, with the probability of the
-row. So all times are real, but the acceptance rate is assumed. Prompt lookup is off. Rounds alternate; an idle machine is assumed.
+The model is a dense Qwen 3.5 in MLX's format without a head; by default that of `linear_attention`. It gets a head of
+random 4-bit weights, which computes as a real one does. Each of its draft tokens is then replaced by the model's own, with
+the probability of the row, or else by a wrong one. So all times are real, but the acceptance rate is assumed. Prompt lookup
+is off. Rounds alternate; an idle machine is assumed. With `--links`, each step also waits that many seconds, as for the
+links of a split model.
 """
 
 # ruff: noqa: PLC0415 - MLX is imported after `prepare_process`
@@ -26,6 +28,7 @@ from unittest.mock import patch
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.pipeline.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
+from meshinfer.wire.steps import StepControl
 from scripts.bench import linear_attention
 from scripts.bench.tables import header, row, spread
 
@@ -53,13 +56,17 @@ def add_head(source: Path, directory: Path) -> int:
     return arguments.num_hidden_layers
 
 
-def measure(directory: Path, layers: int, count: int, rounds: int, rates: Sequence[float]) -> None:
+def measure(directory: Path, layers: int, count: int, rounds: int, rates: Sequence[float], links: float) -> None:
     from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
     from tests.pipeline.resume_kit import wanted
 
     class Timed(Pipeline):
         def _clock(self) -> float:
             return time.perf_counter()
+
+        def _run_step(self, step: int, control: StepControl, tokens: Any) -> None:
+            time.sleep(links)
+            super()._run_step(step, control, tokens)
 
     pipeline = Timed(Model(SUBJECTS["mlx"], directory, layers), (), context=1024, mtp=True)
     record = wanted(1, PROMPT, count, Sampling(seed=1))
@@ -70,8 +77,8 @@ def measure(directory: Path, layers: int, count: int, rounds: int, rates: Sequen
         """Tokens per second and per step, after the first token."""
 
         def assumed(tokens: Sequence[int], *terms: Any) -> list[int]:
-            own = zip(propose(tokens, *terms), text[len(tokens) :], strict=False)
-            return [right if chance.random() < (rate or 0) else token for token, right in own]
+            own = text[len(tokens) :][: len(propose(tokens, *terms))]
+            return [right if chance.random() < (rate or 0) else int(not right) for right in own]
 
         head.propose = assumed
         session = replace(record, guesses=rate is not None)
@@ -100,11 +107,12 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=200)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rates", type=float, nargs="+", default=[0, 0.6, 0.8, 0.9])
+    parser.add_argument("--links", type=float, default=0.0)
     options = parser.parse_args()
     source = options.model or linear_attention.stored_model()[0]
     prepare_process(only_models=True)
     with tempfile.TemporaryDirectory() as made, patch.object(PromptLookup, "guess", lambda *_: []):
-        measure(Path(made), add_head(source, Path(made)), options.tokens, options.rounds, options.rates)
+        measure(Path(made), add_head(source, Path(made)), options.tokens, options.rounds, options.rates, options.links)
 
 
 if __name__ == "__main__":
