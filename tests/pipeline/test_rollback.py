@@ -137,7 +137,8 @@ def test_the_next_turn_continues_an_answer_that_stopped_within_a_draft(
 @pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in KINDS)])
 def test_a_cancelled_session_leaves_no_draft_tokens_in_the_prefix_cache(name: str, monkeypatch: pytest.MonkeyPatch):
     answer = plain(name, *RECORDS)[0]
-    monkeypatch.setattr(PromptLookup, "guess", lambda _: [1, 2, 3])
+    wrong = next(token for token in range(VOCABULARY) if token not in answer)
+    monkeypatch.setattr(PromptLookup, "guess", lambda _: [wrong] * 3)
     instance = Instance(name, [False, False], rolls_back=True)
     instance.open(LONG)
     instance.work(lambda: len(instance.tokens(LONG)) == 3)
