@@ -7,6 +7,7 @@ import itertools
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,8 +19,10 @@ from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.wire.records import OpenSession, Sampling
 from meshinfer.wire.runner_control import StepsInFlight
 from meshinfer.wire.steps import CacheOperation, StepControl
+from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.gpu_path_kit import Instance
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
+from tests.pipeline.pipeline_kit import PipelineUnderTest, session
 from tests.pipeline.resume_kit import FragilePipeline, Loss, sharp_model, wanted
 from tests.pipeline.test_micro_batches import StaggeredPipeline
 
@@ -243,3 +246,20 @@ def test_a_slow_rollback_pauses_the_draft_model():
         return length.next(10)
 
     assert (drafts(0.05), drafts(3.0)) == (2, 0)
+
+
+@pytest.mark.slow  # starts four processes
+def test_two_tensor_groups_of_runners_give_the_same_tokens(tmp_path: Path):
+    write_weights(model := tmp_path / "large", "qwen3_5", vocab_size=96)
+    write_weights(draft := tmp_path / "small", "qwen3_5", vocab_size=96, num_hidden_layers=4)
+    in_flight = StepsInFlight(2, 2, rolls_back=True)
+    pipeline = PipelineUnderTest(model, (2,), layers=5, ranks=2, in_flight=in_flight, draft=str(draft))
+    try:
+        origin = pipeline.origin()
+        for sampling in (SEEDED, replace(SEEDED, seed=8)):
+            records = [session([1, 2, 3, 4] * 4, 30, sampling=sampling, guesses=on) for on in (False, True)]
+            without, speculative = (origin.tokens(origin.open(record)) for record in records)
+            assert [token.token_id for token in speculative] == [token.token_id for token in without]
+            assert any(token.drafts and token.drafts.proposed > token.drafts.accepted for token in speculative)
+    finally:
+        pipeline.close()
