@@ -21,6 +21,10 @@ from meshinfer.models.formats.extras import VLM_FAMILIES
 _IMPORTED_LATE = ("fp8", "models.qwen4_exp.ple_storage", "models.qwen3_5.gated_delta", "models.gated_delta")
 """Modules that mlx-vlm imports inside functions, or only for some models."""
 
+_NO_AUDIO = ModuleType("mlx_audio.dsp")
+"""Inkling's package imports these names for audio input. `meshinfer extras install` leaves mlx-audio out."""
+vars(_NO_AUDIO).update(hanning=None, mel_filters=None, stft=None)
+
 
 def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool = True) -> TextModel:
     """Build the model in `directory`, a temporary directory of links. Reads no tensor.
@@ -51,6 +55,7 @@ def build_model(config: Mapping[str, Any]) -> Any:
 def _import_for(config: Mapping[str, Any]) -> Any:
     """Import mlx-vlm's code for a model, and adapt it to the engine. Returns `mlx_vlm.utils`."""
     importlib.invalidate_caches()  # it may have been installed after this process started
+    sys.modules.setdefault(_NO_AUDIO.__name__, _NO_AUDIO)
     utils: Any = importlib.import_module("mlx_vlm.utils")
     utils.get_model_and_args(config)
     for name in _IMPORTED_LATE:
