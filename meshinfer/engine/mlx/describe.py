@@ -45,7 +45,7 @@ from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, 
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
 from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_places, tensor_uses, unchanged_tensors
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
-from meshinfer.engine.mlx.vlm.model import Block
+from meshinfer.engine.mlx.vlm.model import VlmBlock
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context, read_json
@@ -368,7 +368,7 @@ def _layer_cards(
         cost = sum((costs[index] for index in new), start=_CacheCost())
         seen = sum((costs[index] for index in wiring.cache_indices), start=_CacheCost())
         # Some layers get keys and values as arguments (Gemma 4): those of the latest layer with the same kind of attention.
-        if not isinstance(layer, Block) and (kind := _attention_kind(layer)):
+        if not isinstance(layer, VlmBlock) and (kind := _attention_kind(layer)):
             seen = latest[kind] = seen if seen.per_token else latest.get(kind, seen)
         states = [state for index in new for state in _states(cache[index])]
         work = _work(layer, _visited_experts(text), conversions)
@@ -378,7 +378,7 @@ def _layer_cards(
                 cost.per_token,
                 cost.tokens_limit if cost.per_token else seen.tokens_limit,
                 cost.state,
-                flops_per_token=2 * work.visited_elements * (layer.passes if isinstance(layer, Block) else 1)
+                flops_per_token=2 * work.visited_elements * (layer.passes if isinstance(layer, VlmBlock) else 1)
                 + _SCAN_FLOPS * seen.state,
                 attention_flops_per_pair=2 * heads * (seen.widths + latent) if seen.widths else 0,
                 experts=work.experts,

@@ -44,7 +44,7 @@ from meshinfer.engine.mlx.sampling import MlxSampler
 from meshinfer.engine.mlx.snapshots import MlxSnapshot, needs_snapshots, take_snapshot
 from meshinfer.engine.mlx.tensor_group import Exchange
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
-from meshinfer.engine.mlx.vlm.model import TextModel
+from meshinfer.engine.mlx.vlm.model import VlmModel
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.counters import RunnerCounters
@@ -94,7 +94,7 @@ class Stepper(PipelineStage):
         """None on the CPU path."""
         # In a tensor group, all-reduces run while the graph is built.
         # mlx-vlm's caches cannot be restored in place.
-        self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, TextModel)
+        self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, VlmModel)
         self._captured = CapturedSteps(stage, has_results=self.leads)
 
     @property

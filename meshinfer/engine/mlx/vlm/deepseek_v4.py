@@ -10,10 +10,10 @@ from mlx import nn
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
-from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel, streams
+from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel, streams
 
 
-class Model(TextModel):
+class _Model(VlmModel):
     """Carries [batch, length, streams, width]."""
 
     def __init__(self, language: Any, _files: MappedFiles) -> None:
@@ -29,7 +29,7 @@ class Model(TextModel):
         return self.lm_head(self.norm(self.mixer(carried[0])))
 
 
-class _Block(Block):
+class _Block(VlmBlock):
     def __init__(self, layer: Any, args: Any) -> None:
         super().__init__(layer)
         self.args = args
@@ -105,3 +105,6 @@ class _WithPreviousGroup:
 
     def update_and_fetch(self, entries: mx.array) -> mx.array:
         return self._pool.update_and_fetch(entries[:, self._repeated :])
+
+
+MODEL = _Model

@@ -15,13 +15,13 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
-from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel, streams
+from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel, streams
 
 _HISTORY_ELEMENTS = 4
 """A layer with a table keeps each token as an int64."""
 
 
-class Model(TextModel):
+class _Model(VlmModel):
     """Carries for each token: its streams, the weights with which the next layer mixes them, its key and its candidates.
 
     Raises:
@@ -46,7 +46,7 @@ class Model(TextModel):
         return self.lm_head(self.norm(self.layers[-1].layer.hc_pre(*carried[:2])))
 
 
-class _Block(Block):
+class _Block(VlmBlock):
     def __init__(self, language: Any, index: int) -> None:
         self_contained = all(
             _first_source(language.config, later) > index for later in range(index + 1, len(language.layers))
@@ -128,3 +128,6 @@ def _first_source(args: Any, layer: int) -> int:
     if layer in selections:
         sources += [keys & selections, {args.candidate_source_layer_id}]
     return min(max((source for source in each if 0 <= source <= layer), default=layer) for each in sources)
+
+
+MODEL = _Model

@@ -11,13 +11,13 @@ from mlx import nn
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
-from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel, streams
+from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel, streams
 
 _QUERIES_PER_TILE = 16
 """Each gathers 2,051 latents of 512 elements, so a tile takes 67 MB in float32."""
 
 
-class Model(TextModel):
+class _Model(VlmModel):
     """Carries [batch, length, streams, width]. Layers that reuse an indexer's selection stay on the stage of that indexer."""
 
     def __init__(self, language: Any, _files: MappedFiles) -> None:
@@ -34,7 +34,7 @@ class Model(TextModel):
         return head(self.norm(carried[0].mean(axis=2)))
 
 
-class _Block(Block):
+class _Block(VlmBlock):
     def __init__(self, language: Any, index: int) -> None:
         later = [layer.self_attn for layer in language.layers[index + 1 :] if not layer.is_linear]
         super().__init__(language.layers[index], hands_on=bool(later) and later[0].indexer is None)
@@ -83,3 +83,6 @@ def _attend(attention: Any, queries: mx.array, latents: mx.array, _new: mx.array
         tiles.append(mx.softmax(scores, axis=-1, precise=True) @ keys)
     values = attention.unembed_out(mx.concatenate(tiles, axis=1).swapaxes(1, 2))
     return values.swapaxes(1, 2).reshape(batch, length, heads * attention.v_head_dim), selected
+
+
+MODEL = _Model

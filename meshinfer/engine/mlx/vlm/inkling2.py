@@ -13,10 +13,10 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
-from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel
+from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel
 
 
-class Model(TextModel):
+class _Model(VlmModel):
     """Carries [batch, length, groups, width]: the sum of each completed group, and last that of the current one."""
 
     def __init__(self, language: Any, _files: MappedFiles) -> None:
@@ -44,7 +44,7 @@ class Model(TextModel):
         return cap * mx.tanh(logits / cap) if cap else logits
 
 
-class _Block(Block):
+class _Block(VlmBlock):
     def __init__(self, layer: Any, args: Any, *, hands_on: bool = False) -> None:
         super().__init__(layer, hands_on=hands_on)
         self.args = args
@@ -110,3 +110,6 @@ def _messages(queries: mx.array, results: mx.array) -> mx.array:
 
 def _unstacked(sums: mx.array) -> list[mx.array]:
     return [sums[:, :, group] for group in range(sums.shape[2])]
+
+
+MODEL = _Model

@@ -15,7 +15,7 @@ import mlx.core as mx
 from meshinfer.engine.mlx.recurrent import fuse_recurrences
 from meshinfer.engine.mlx.tensor_uses import recorded_tensors
 from meshinfer.engine.mlx.vlm.mapped import MappedFiles
-from meshinfer.engine.mlx.vlm.model import TextModel
+from meshinfer.engine.mlx.vlm.model import VlmModel
 from meshinfer.models.formats.extras import VLM_FAMILIES
 
 _IMPORTED_LATE = ("fp8", "models.qwen4_exp.ple_storage", "models.qwen3_5.gated_delta", "models.gated_delta")
@@ -26,7 +26,7 @@ _NO_AUDIO = ModuleType("mlx_audio.dsp")
 vars(_NO_AUDIO).update(hanning=None, mel_filters=None, stft=None)
 
 
-def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool = True) -> TextModel:
+def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool = True) -> VlmModel:
     """Build the model in `directory`, a temporary directory of links. Reads no tensor.
 
     Without weights its parameters are random. mlx-vlm's errors pass through.
@@ -36,7 +36,7 @@ def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights:
     with recorded_tensors() as tensors:
         whole = utils.load_model(directory, lazy=True) if with_weights else build_model(config)
     family = importlib.import_module(f"{__package__}.{VLM_FAMILIES[config['model_type']]}")
-    model: TextModel = family.Model(whole.language_model, MappedFiles(directory, tensors))
+    model: VlmModel = family.MODEL(whole.language_model, MappedFiles(directory, tensors))
     model.eval()
     return model
 

@@ -3,7 +3,7 @@
 mlx-vlm's own loops cannot be split by `engine.mlx.stage`. They bypass the layers' `__call__` in decode steps, keep positions in
 the model, share one cache among all layers, or visit layers several times. So each family has a short loop here:
 
-    tokens ─ embed ─▶ carried ─ Block ─▶ carried ─ Block ─▶ … ─ logits
+    tokens ─ embed ─▶ carried ─ block ─▶ carried ─ block ─▶ … ─ logits
                                   └──── handoff ────┘
 
 A block gets positions and masks from its own cache. What else it passes on is in a `Handoff`. That is no array, so
@@ -25,7 +25,7 @@ from meshinfer.engine.mlx.vlm.caches import WrappedCache
 Handoff = SimpleNamespace
 
 
-class Block(nn.Module):
+class VlmBlock(nn.Module):
     """One of mlx-vlm's layers. With `hands_on`, later layers need its `Handoff`."""
 
     passes = 1
@@ -59,10 +59,10 @@ class Block(nn.Module):
         return *outputs, handoff if self.hands_on else None
 
 
-class TextModel(nn.Module):
+class VlmModel(nn.Module):
     """A language model. It holds only the modules that text needs, so a vision tower is never fetched or read."""
 
-    def __init__(self, layers: Sequence[Block]) -> None:
+    def __init__(self, layers: Sequence[VlmBlock]) -> None:
         super().__init__()
         self.layers = list(layers)
 

@@ -14,12 +14,12 @@ from mlx import nn
 
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedEmbedding, MappedFiles
-from meshinfer.engine.mlx.vlm.model import Block, Handoff, TextModel
+from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel
 
 _HASH_CONSTANTS = ("layer_multipliers", "ngram_heads_vocab_sizes", "ngram_heads_offsets")
 
 
-class Model(TextModel):
+class _Model(VlmModel):
     """Carries the streams side by side: [batch, length, streams × width]."""
 
     def __init__(self, language: Any, files: MappedFiles) -> None:
@@ -36,7 +36,7 @@ class Model(TextModel):
         return head(self.mixer(carried[0]))
 
 
-class _Block(Block):
+class _Block(VlmBlock):
     def __init__(self, language: Any, index: int, files: MappedFiles) -> None:
         super().__init__(language.layers[index])
         self.args = language.args
@@ -90,3 +90,6 @@ class _NgramTables:
             if stored is not None:
                 least = 1 if name == "ngram_heads_vocab_sizes" else 0  # a divisor, also in a hole
                 vars(self._embedding)[name] = mx.array(np.maximum(stored, least))
+
+
+MODEL = _Model
