@@ -43,10 +43,10 @@ def test_branches_of_a_chat_report_cached_tokens(tmp_path: Path) -> None:
         url, layers = mesh.url("ada"), {"ada": 2, "bob": 2, "cy": 1}
         uncached: list[Any] = []
         for messages in (SECOND, NEW_CHAT):
-            mesh.place("ada", 3, 512, layers, model_id=MODEL)
+            mesh.place("ada", 3, 512, layers, model_id=MODEL, concurrency="2")
             uncached.append(chat(url, "/v1/chat/completions", messages))
             mesh.delete_all("ada")
-        mesh.place("ada", 3, 512, layers, model_id=MODEL)
+        mesh.place("ada", 3, 512, layers, model_id=MODEL, concurrency="2")
         uncached.insert(0, chat(url, "/v1/chat/completions", FIRST))
         for messages, expected in zip((FIRST, SECOND, NEW_CHAT), uncached, strict=True):
             response = chat(url, "/v1/chat/completions", messages)
