@@ -216,7 +216,9 @@ def _fill(module: nn.Module) -> None:
     """
 
     def filled(path: str, lazy: mx.array) -> mx.array:
-        return _random_array(path.rpartition(".")[2], lazy.shape, lazy.dtype) + 0
+        # A concatenation gets huge pages, as loaded weights do, and a sum does not. They are read a fifth faster.
+        array = _random_array(path.rpartition(".")[2], lazy.shape, lazy.dtype)
+        return mx.concatenate([array[:1], array[1:]])
 
     module.update(tree_map_with_path(filled, module.parameters()))
     mx.eval(module.parameters())

@@ -284,9 +284,10 @@ class _Probe:
         return self._repeat(lambda: sample_tokens(logits, inputs), allowed_seconds).median
 
     def _steps(self, stage: RandomStage, allowed_seconds: float, least_seconds: float = 0.0) -> Times:
-        """Times of decode steps. The first two are slower where steps are captured; `repeat` leaves out one."""
-        if stage.captured.can_capture(stage.rows):
-            stage.decode()
+        """Times of decode steps. The first two are slower where steps are captured, and `repeat` may have time for only one."""
+        for _ in range(2):
+            if stage.captured.can_capture(stage.rows):
+                stage.decode()
         return self._repeat(stage.decode, allowed_seconds, least_seconds)
 
     def _repeat(self, run: Callable[[], object], allowed_seconds: float, least_seconds: float = 0.0) -> Times:
