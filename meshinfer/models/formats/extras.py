@@ -10,7 +10,6 @@ from importlib import metadata
 from typing import Any
 
 from meshinfer.base.errors import BadInput, MissingExtra
-from meshinfer.models.formats.own_code import names_code
 
 VLM = "vlm"
 VLM_PACKAGE, VLM_VERSION = "mlx-vlm", "0.8.6"
@@ -35,6 +34,8 @@ VLM_FAMILIES = {
 
 def needed_extra(config: Mapping[str, Any]) -> str:
     """The extra that the model with this config needs; "" if none."""
+    from meshinfer.models.formats.own_code import names_code  # noqa: PLC0415 - loads msgspec, which `--help` avoids
+
     model_type = config.get("model_type")
     if not isinstance(model_type, str) or model_type not in VLM_FAMILIES or names_code(config):
         return ""
