@@ -49,6 +49,7 @@ std::optional<array> arithmetic(const char* name, const array& a, const array& b
   const array& larger = a.size() > b.size() ? a : b;
   if (!is_ours(larger, s) || !is_large(larger.size(), larger.shape(-1)) || mx::promote_types(a.dtype(), b.dtype()) != mx::float32)
     return std::nullopt;
+  if (larger.size() <= 32'768) return std::nullopt;  // one thread would compute it here, too
   for (const array* each : {&a, &b})
     if (!is_float(*each) || !each->size() || each->is_tracer()) return std::nullopt;
   std::vector<array> in = mx::broadcast_arrays({a, b}, s);
