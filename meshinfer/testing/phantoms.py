@@ -14,9 +14,10 @@ Random choices come from an argument, so the same seed gives the same phantom. M
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
+from typing import Any
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
@@ -103,13 +104,17 @@ class Phantom:
         def off(value: float) -> float:
             return value and value * (1 + rng.uniform(-spread, spread))
 
+        def noisy(speed: NodeSpeed) -> NodeSpeed:
+            # Without the fields from `graph_seconds` on, which no phantom has: their noise would change each seed's mesh.
+            numbers: list[Any] = [off(number) for number in speed.numbers[:8]]
+            return NodeSpeed(*numbers)
+
         cards = [
             node_card(
                 node.name,
                 node.free_bytes,
                 runner_overhead_bytes=192 * 1024**2,
-                # Without the fields from `graph_seconds` on, which no phantom has: drawing their noise would change the mesh of each seed.
-                speeds=(KindSpeed(WEIGHT_KIND, NodeSpeed(*(off(number) for number in astuple(node.speed)[:8]))),),
+                speeds=(KindSpeed(WEIGHT_KIND, noisy(node.speed)),),
             )
             for node in self.nodes
         ]
