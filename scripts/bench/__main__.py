@@ -1,7 +1,7 @@
 """Measures the figures of docs/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
-exit code is then 1. All sections together take about a quarter of an hour on two idle cores. The first run also downloads
+exit code is then 1. All sections together take about 20 minutes on two idle cores. The first run also downloads
 SmolLM2-135M and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
 """
 
@@ -40,8 +40,10 @@ class Section:
 SECTIONS = {
     "engine": Section("cpu --threads 2"),
     "linear-attention": Section("linear_attention"),
+    "kv-formats": Section("kv_formats --tokens 1024", "--rounds 1 --tokens 256"),
     "pipeline": Section("rivals"),
     "batching": Section("micro_batches --sessions 1,8 --only one-stage two-stages --skip-prompt"),
+    "streams": Section("streams --streams 1,4,8"),
     "prefix-cache": Section("prefix_cache --stages 2"),
     "speculative-decoding": Section("speculative_decoding --tokens 28"),
     "failover": Section("failover short"),
