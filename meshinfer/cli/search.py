@@ -24,6 +24,7 @@ _MEMORY_PER_FILE_BYTE = 1.1
 _WORKING_BYTES = 128 * 2**20
 _NAMED_NODES = 3
 _THIS_MACHINE = "this machine"
+_SEPARATE_HEAD = "only an MTP head: name it as --draft of its model"
 
 
 def search(
@@ -59,7 +60,8 @@ def search(
         err.print(f"Only the catalogue was searched: {printable(error.what)}", markup=False, soft_wrap=True)
         matches = []
     for match in matches:
-        row = rows.get(match.model_id) or _row(match.model_id, match.size_bytes, rooms, problem=match.problem)
+        facts = {"problem": match.problem, "about": _SEPARATE_HEAD if match.is_separate_head else ""}
+        row = rows.get(match.model_id) or _row(match.model_id, match.size_bytes, rooms, **facts)
         rows[match.model_id] = row | {"downloads": match.downloads, "gated": match.is_gated}
     found = sorted(rows.values(), key=lambda row: (bool(row["problem"]), not row["fits"]))
     if as_json:

@@ -39,6 +39,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
         "lab/Otter-3-8B-GGUF": (quantised, {"gguf": {"architecture": "otter3"}}),
         "lab/Otter-pickled": ({"config.json": b"{}", "pytorch_model.bin": b"x"}, summary(1)),
         "lab/Otter-speech": (weights(1), summary(9999, pipeline_tag="text-to-speech")),
+        "lab/Heron-MTP": (weights(1), summary(5, "qwen3_5_mtp")),
         "mlx-community/gpt-oss-20b-MXFP4-Q8": (weights(11), summary(123_456, "gpt_oss")),
     }
     with hub_server({name: files for name, (files, _) in models.items()}) as running:
@@ -129,3 +130,11 @@ def test_no_match_and_no_words(mesh: ScriptedAgent):
 
 def test_the_search_knows_the_gguf_architectures_of_the_engine():
     assert ARCHITECTURES.keys() == GGUF_ARCHITECTURES
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_separate_mtp_head_is_found_with_its_use(mesh: ScriptedAgent):
+    (row,) = json.loads(search(mesh, "heron", "--json").stdout)
+
+    assert (row["problem"], row["fits"]) == ("", True)
+    assert "--draft" in row["about"]

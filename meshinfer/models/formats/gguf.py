@@ -15,10 +15,10 @@ from typing import Any, BinaryIO
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import SHARD, missing_shards, shard_set
 
-# type number: (name, values per block, bytes per block)
 GGUF_ARCHITECTURES = frozenset({"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen3moe"})
 """Those that the engine converts. A search needs them without starting it."""
 
+# type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
     0: ("F32", 1, 4), 1: ("F16", 1, 2), 30: ("BF16", 1, 2),
     2: ("Q4_0", 32, 18), 3: ("Q4_1", 32, 20), 6: ("Q5_0", 32, 22), 7: ("Q5_1", 32, 24), 8: ("Q8_0", 32, 34),

@@ -17,6 +17,7 @@ from meshinfer.base.ids import parse_model_id
 from meshinfer.models.formats.extras import VLM_FAMILIES
 from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
+from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.runnable import is_supported
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.http_download import open_client
@@ -49,6 +50,7 @@ class HubMatch:
     """Of the weights that a pull would take; 0 if unknown."""
     problem: str
     """Why it cannot run here; empty if no reason is known."""
+    is_separate_head: bool = False
 
 
 def search_words(text: str) -> list[str]:
@@ -109,7 +111,8 @@ def _type_problem(model: ModelInfo) -> str:
             if architecture in GGUF_ARCHITECTURES
             else f"GGUF files of the architecture {architecture} are not supported"
         )
-    runs = not model_type or is_supported(model_type) or model_type in VLM_FAMILIES  # a pull offers the extra
+    # A pull offers the extra that a type needs.
+    runs = not model_type or is_supported(SEPARATE_HEADS.get(model_type, model_type)) or model_type in VLM_FAMILIES
     return "" if runs else f"the model type {model_type} is not supported"
 
 
@@ -134,4 +137,5 @@ def _match(model: ModelInfo) -> HubMatch | None:
         problem = problem or error.what
     except MeshinferError:
         pass  # it is listed without a size
-    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem)
+    is_head = _text(model.config, "model_type") in SEPARATE_HEADS
+    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem, is_head)
