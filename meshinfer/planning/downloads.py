@@ -86,6 +86,7 @@ def fetches_in(
 def _file_bytes(card: ModelCard, start: int, end: int, seat: Seat) -> int:
     """Size of what `seat` needs of layers `[start, end)`, as in the files, whatever the node's engine converts."""
     whole = card.weight_bytes(start, end, Arithmetic.FLOAT32_OVER_STORED)
+    whole += sum(layer.mapped_bytes for layer in card.layers[start:end])
     of_other_ranks = card.row_divided_bytes * (end - start) // card.layer_count * (seat.ranks - 1) // seat.ranks
     has_head = end < card.layer_count or seat.rank == 0
     return whole - of_other_ranks - (0 if has_head else card.head.resident(Arithmetic.FLOAT32_OVER_STORED))

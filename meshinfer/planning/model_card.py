@@ -79,6 +79,8 @@ class LayerCard:
     """Elements per token that its short convolutions get. 0: none, or not known."""
     state_heads: Count = 0
     """Heads of a state that is a matrix for each of them."""
+    mapped_bytes: Count = 0
+    """N-gram tables that stay on the disk. They are fetched with the layer, but are not in `weights`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from meshinfer.base.units import GIB
+from meshinfer.planning.downloads import fetches
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
@@ -25,3 +26,12 @@ def test_a_placement_on_a_node_without_the_extra_is_refused():
     (found, *_) = plan(mesh(WITHOUT), replace(CARD, extra=""), WORKLOAD, Constraints()).plans
     assert "needs the extra vlm" in validate_placement(found.placement, mesh(WITHOUT), CARD).explanation
     assert not plan(mesh(WITHOUT), CARD, WORKLOAD, Constraints()).plans
+
+
+def test_tables_that_stay_on_the_disk_are_fetched_but_take_no_memory():
+    first, *rest = CARD.layers
+    with_table = replace(CARD, layers=(replace(first, mapped_bytes=50 * GIB), *rest))
+    (found, *_) = plan(mesh(WITH), with_table, WORKLOAD, Constraints()).plans
+    empty = mesh(replace(WITH, models=()))
+    (more,), (less,) = (fetches(card, found.placement, empty) for card in (with_table, CARD))
+    assert more.file_bytes - less.file_bytes == 50 * GIB

@@ -388,9 +388,16 @@ def _layer_cards(
                 convolution_channels=sum(state.size // state.shape[-2] for state in states if _is_convolution(state)),
                 state_heads=sum(state.shape[1] for state in states if state.ndim == 4 and not _is_convolution(state)),
                 shared_kv_elements_per_token=seen.per_token - cost.per_token,
+                mapped_bytes=_unread_bytes(layer, arrays) if isinstance(layer, VlmBlock) else 0,
             )
         )
     return tuple(cards)
+
+
+def _unread_bytes(layer: nn.Module, read: Iterable[mx.array]) -> int:
+    """Size of the layer's parameters that are not among `read`."""
+    sizes = {id(array): array.nbytes for array in parameters_of(layer).values()}
+    return sum(sizes[key] for key in sizes.keys() - set(map(id, read)))
 
 
 def _attention_kind(layer: nn.Module) -> tuple[object, ...]:

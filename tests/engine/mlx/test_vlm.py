@@ -164,6 +164,9 @@ def test_a_stage_fetches_its_ngram_tables_but_never_loads_them_or_the_vision_tow
     assert not any("shards" in path or "engram.embed" in path for path in parameters_read_by(seat.stage))
     weights = card.layers[layer].weights
     assert seat.weight_bytes == weights.packed_bytes + weights.float_bytes
+    places = (place for file in models(name, bits=4).glob("*.safetensors") for place in tensor_places(file))
+    table_bytes = sum(end - begin for tensor, begin, end in places if table in tensor)
+    assert card.layers[layer].mapped_bytes == pytest.approx(table_bytes, abs=1024)  # with the constants of hashes
     assert (card.extra, card.layers[-1].experts, card.layers[-1].experts_per_token) == ("vlm", 4, 2)
 
 
