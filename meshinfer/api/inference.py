@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import wraps
 
 import trio
@@ -87,7 +88,8 @@ class InferenceApi:
         async def respond(request: Request) -> GenerationResponse:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
             await take_found_model(self._backend, given.get("model"))
-            body = with_mesh_name(given, lambda: (entry.model_id for entry in self._backend.models()))
+            held = [entry.model_id for entry in self._backend.models()]
+            body = with_mesh_name(given, lambda: held)
             request_id = request.state.request_id
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects it
@@ -96,6 +98,8 @@ class InferenceApi:
                 ask, dialect = adapt(body, facts)
             else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
                 ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
+            if body.get("model") in held:  # the adapter takes an id that equals an alias for the catalogue's model
+                ask = replace(ask, model_id=body["model"])
             generation = Generation(ask, request_id, self._backend, self._library, self._settings, self._metrics)
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")

@@ -36,8 +36,8 @@ def mesh_name(name: str, held: Iterable[ModelId]) -> str:
     model_ids = sorted(set(held))
     exact = name.strip().removesuffix(LATEST)
     try:
-        if parse_model_name(exact) in model_ids:
-            return name
+        if (meant := parse_model_name(exact, model_ids)) in model_ids:
+            return name if meant == parse_model_name(exact) else meant
     except BadInput:
         pass  # not a name of this mesh or the hub
     if (own := ollama_id(name)) is not None and own in model_ids:

@@ -66,8 +66,8 @@ class ModelsApi(Endpoints):
     @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
         """A model of the mesh."""
-        model_id = model_id_of(request.path_params["model_id"])
         held = self._backend.models()
+        model_id = model_id_of(request.path_params["model_id"], [entry.model_id for entry in held])
         for entry in held:
             if entry.model_id == model_id:
                 return JSONResponse(self._public(entry, await self._contexts([entry])))

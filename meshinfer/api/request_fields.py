@@ -111,14 +111,14 @@ def _nearest(name: str, known: tuple[str, ...]) -> str | None:
     return next(iter(get_close_matches(name, known, n=1, cutoff=0.85)), None)
 
 
-def model_id_of(name: str) -> ModelId:
+def model_id_of(name: str, held: Collection[str] = ()) -> ModelId:
     """The id of a model by the name that a client sends.
 
     Raises:
         UnknownModel: this is not a valid model name.
     """
     try:
-        return parse_model_name(name)
+        return parse_model_name(name, held)
     except BadInput as error:
         raise UnknownModel(error.what, expected=error.expected, do="GET /v1/models lists all models") from None
 

@@ -115,7 +115,8 @@ class TokenisingApi(Endpoints):
         """llama.cpp serves one model, so its clients name none."""
         held = self._backend.models()
         if name:
-            return model_id_of(mesh_name(name, (entry.model_id for entry in held)))
+            model_ids = [entry.model_id for entry in held]
+            return model_id_of(mesh_name(name, model_ids), model_ids)
         candidates = [entry for entry in held if entry.instance_state] or held
         if len(candidates) != 1:
             raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")

@@ -234,7 +234,7 @@ def _confirmed(name: str, known: list[str], stored: list[str], *, yes: bool) -> 
     if name not in stored and (found := find_model(name)):
         return found.model_id
     model = model_among(name, known)
-    if yes or model not in stored or whole_name(id_or_name(name), known) == model:
+    if yes or model == name or model not in stored or whole_name(id_or_name(name), known) == model:
         return model
     if not sys.stdin.isatty():
         raise BadInput(f"{name!r} is only a part of the name {model}", do=f"`meshinfer rm {model}` deletes it")

@@ -25,7 +25,8 @@ def whole_name(name: str, held: Collection[str]) -> str | None:
     Raises:
         UnknownModel: it names several.
     """
-    found = id_or_name(mesh_name(name, map(ModelId, held)))
+    found = mesh_name(name, map(ModelId, held))
+    found = found if found in held else id_or_name(found)
     return found if found in held else None
 
 
@@ -56,7 +57,12 @@ def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = 
     aliases = {known.alias: known.model_id for known in KNOWN}
     if plain in aliases or "/" in plain:  # a whole name of the catalogue or the hub
         model_id = id_or_name(name)
-        return _spelled(model_id.casefold(), held) or model_id
+        if found := _spelled(model_id.casefold(), held):
+            return found
+        if prefer_held and EDITIONS.get(plain, 1) > 1:  # before it was an alias, it may have selected a model at hand
+            with suppress(UnknownModel):
+                found = whole_name(name, held) or model_with_part(name, held) or model_with_part(name, elsewhere)
+        return found or model_id
     if found := whole_name(name, held):
         return found
     if (tagged := id_or_name(name)) in aliases.values():

@@ -255,7 +255,7 @@ def _spread(
         model_id = get_model(what, home, api_key, as_id=as_id, wheel=wheel, base=base).card.model_id
     else:
         held = {model["model_id"] for model in get(api, api_key, "/models")["models"]}
-        model_id = parse_model_name(mesh_name(what, held))
+        model_id = parse_model_name(mesh_name(what, held), held)
     offering_extra(lambda: pull_by_agent(api, api_key, {"model": model_id, "spread": True}), home, api_key)
     nodes = get(api, api_key, "/topology")["nodes"]
     found = [model for model in get(api, api_key, "/models")["models"] if model["model_id"] == model_id]
@@ -301,7 +301,7 @@ def _from_mesh(
         err.print(f"Not copied from the mesh: {error}", markup=False)
         return None
     try:
-        model_id = found.model_id if (found := find_model(what)) else parse_model_name(mesh_name(what, held))
+        model_id = found.model_id if (found := find_model(what)) else parse_model_name(mesh_name(what, held), held)
     except BadInput:
         return None  # the pull reports the error
     stored = store.manifest(model_id)
@@ -355,9 +355,9 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
     place = home_or_default(home)
     store = store_of(place)
     # The name of another program's model must not select a similar one for deletion.
-    found = find_model(model)
-    model = found.model_id if found else model
-    model = mesh_name(model, [each.model_id for each in store.held()] + list(store.unfinished()))
+    stored = [each.model_id for each in store.held()] + list(store.unfinished())
+    found = None if model in stored else find_model(model)
+    model = mesh_name(found.model_id if found else model, stored)
     # Only the agent of this home matters. As long as its API is not up, it has no seats.
     api = api_of(place)
     if api and _has_layers(api, api_key, model):

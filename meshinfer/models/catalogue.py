@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from importlib.resources import files
@@ -87,13 +87,17 @@ def catalogue(store: ModelStore) -> tuple[CatalogueEntry, ...]:
     return (*stored, *interrupted, *available)
 
 
-def parse_model_name(text: str) -> ModelId:
+def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
     """The id of the model with this alias, id or address on the hub, or with this name in Ollama's form.
+
+    An id among `held` beats the catalogue: the model may have been stored before the catalogue got that name.
 
     Raises:
         BadInput: `text` is none of these.
     """
     text = repository_of(text.strip().removesuffix(LATEST))
+    if text in held:
+        return ModelId(text)
     if known := _BY_NAME.get(text.casefold()):
         return known.model_id
     tagged = models_named(text, (known.model_id for known in KNOWN)) if ":" in text else []
@@ -107,8 +111,8 @@ def resolve(text: str, store: ModelStore | None = None) -> ModelId:
         BadInput: `text` is not a valid id.
         UnknownModel: `text` is a short name that is not known. The text suggests similar ones.
     """
-    model_id = parse_model_name(text)
     held = [model.model_id for model in store.held()] if store else []
+    model_id = parse_model_name(text, held)
     if model_id in held or "/" in model_id or model_id.casefold() in _BY_NAME:
         return model_id
     if len(meant := models_named(text, held)) == 1:

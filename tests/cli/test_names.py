@@ -12,6 +12,7 @@ from meshinfer.cli.app import app
 from meshinfer.cli.model_choice import model_among, model_to_get
 from meshinfer.cli.models import store_of
 from meshinfer.models.pull import pull
+from meshinfer.models.sources.choice import locate
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -144,3 +145,19 @@ def test_run_takes_the_options_of_ollama(mesh: ScriptedAgent, typed: str, second
     (_, question), (_, wish) = mesh.asked[-2:]
     assert (question["response_format"], wish["keep_alive"]) == ({"type": "json_object"}, seconds)
     assert command(mesh, "run", "tiny", "Hi", "--format", "yaml").exit_code == 2
+
+
+def test_a_stored_id_beats_an_alias_that_the_catalogue_got_later(tmp_path: Path):
+    source, store = write_tiny_model(tmp_path / "gpt-oss-20b"), store_of(tmp_path / "home")
+    pull(str(source), store, lambda _: None, describe=describe_tiny)
+
+    assert model_among("gpt-oss-20b", ["gpt-oss-20b", "gpt-oss-20b-tuned"]) == "gpt-oss-20b"
+    assert locate("gpt-oss-20b", store, None, local=True) == ("gpt-oss-20b", str(source))
+
+
+def test_run_downloads_no_model_for_a_later_alias_that_once_selected_one_at_hand():
+    catalogue = "mlx-community/gpt-oss-20b-MXFP4-Q8"
+    assert model_to_get("gpt-oss-20b", ["openai/gpt-oss-20b"]) == "openai/gpt-oss-20b"
+    assert model_to_get("gpt-oss-20b", [], ["gpt-oss:20b"]) == "gpt-oss:20b"
+    assert model_to_get("gpt-oss-20b", ["openai/gpt-oss-20b", catalogue]) == catalogue
+    assert model_to_get("gpt-oss-20b", ["openai/gpt-oss-20b"], prefer_held=False) == catalogue

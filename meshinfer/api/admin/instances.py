@@ -454,7 +454,7 @@ def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list
 
 def _parse_model(text: str, param: str, held: Sequence[ModelId]) -> ModelId:
     with as_parameter(param):
-        return parse_model_name(mesh_name(text, held))
+        return parse_model_name(mesh_name(text, held), held)
 
 
 def _parse_layers(text: str) -> int:

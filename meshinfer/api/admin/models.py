@@ -131,7 +131,8 @@ class PullingApi(Endpoints):
     @route("DELETE", "/models/{model:path}", answer=DeletedModel)
     async def _delete(self, request: Request) -> Response:
         """Delete a model's files from this node."""
-        model_id = parse_model_name(request.path_params["model"])
+        held = [entry.model_id for entry in self._backend.models()]
+        model_id = parse_model_name(request.path_params["model"], held)
         await delete_model(self._backend, model_id)
         return JSONResponse({"model_id": model_id, "deleted": True})
 
@@ -160,7 +161,7 @@ def model_to_pull(backend: Backend, name: str) -> ModelId:
     held = {entry.model_id for entry in backend.models()}
     if found := _found_instead(name, held):
         return found.model_id
-    exact = parse_model_name(mesh_name(name, held))
+    exact = parse_model_name(mesh_name(name, held), held)
     return exact if exact in held else resolve(name)
 
 
@@ -190,7 +191,7 @@ def _found_instead(name: str, held: set[ModelId]) -> FoundModel | None:
 
 def _is_among(name: str, held: set[ModelId]) -> bool:
     with suppress(BadInput):
-        if parse_model_name(name) in held:
+        if parse_model_name(name, held) in held:
             return True
     # Among Ollama's own models only the exact name counts: `llama3.2` is not its `llama3.2:1b`.
     others = [model_id for model_id in held if not model_id.startswith("ollama/")]
@@ -264,7 +265,8 @@ class FetchingApi(Endpoints):
         """Copy a model's files from other nodes to this one; the response streams the progress."""
         name = model_name((await read_json_object(request, _MAX_BODY_BYTES)).get("model"))
         await take_found_model(self._backend, name)
-        model_id = parse_model_name(mesh_name(name, (entry.model_id for entry in self._backend.models())))
+        held = [entry.model_id for entry in self._backend.models()]
+        model_id = parse_model_name(mesh_name(name, held), held)
         await self._backend.model_card(model_id)  # an unknown model fails here, with a proper HTTP status
         line = {"done_bytes": 0, "total_bytes": 0}
 

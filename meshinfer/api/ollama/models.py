@@ -104,7 +104,7 @@ class OllamaModelsApi(Endpoints):
         body = await read_json_object(request, _MAX_BODY_BYTES)
         await take_found_model(self._backend, _name_in(body))
         held = {entry.model_id: entry for entry in self._backend.models()}
-        model_id = model_id_of(mesh_name(_name_in(body), held))
+        model_id = model_id_of(mesh_name(_name_in(body), held), held)
         if model_id not in held:
             raise not_in_mesh(model_id, held)
         card = await self._backend.model_card(model_id)
@@ -137,8 +137,8 @@ class OllamaModelsApi(Endpoints):
     async def _delete(self, request: Request) -> Response:
         """Delete a model's files from this node."""
         name = _name_in(await read_json_object(request, _MAX_BODY_BYTES))
-        held = (entry.model_id for entry in self._backend.models())
-        await delete_model(self._backend, model_id_of(mesh_name(name, held)))
+        held = [entry.model_id for entry in self._backend.models()]
+        await delete_model(self._backend, model_id_of(mesh_name(name, held), held))
         return Response()
 
     @route("POST", "/api/embed", "/api/embeddings", "/v1/embeddings")

@@ -164,7 +164,7 @@ def _held(name: str, store: ModelStore) -> Manifest | None:
     if (own := ollama_id(name)) and ":" in name and (held := store.manifest(own)):
         return held
     with suppress(BadInput):
-        return store.manifest(parse_model_name(name))
+        return store.manifest(parse_model_name(name, [model.model_id for model in store.held()]))
     return None
 
 
