@@ -291,6 +291,17 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
     return models
 
 
+def pins_at_hand(home: Path | None, model_ids: Sequence[ModelId]) -> tuple[ModelId, ...]:
+    """`model_ids` without repeats. A model that is stored under an alias of the catalogue replaces that alias's model."""
+    if not model_ids:
+        return ()
+    from meshinfer.cli.model_choice import id_or_name
+
+    held = _held(home)
+    meant = {id_or_name(own): own for own in held} | {own: own for own in held}
+    return tuple(dict.fromkeys(meant.get(model_id, model_id) for model_id in model_ids))
+
+
 def _held(home: Path | None) -> list[ModelId]:
     from meshinfer.cli.models import store_of
 

@@ -38,7 +38,7 @@ from meshinfer.cli.options import (
     time_setting,
     web_origin,
 )
-from meshinfer.cli.settings import memory_shortage, models_to_pin, with_values
+from meshinfer.cli.settings import memory_shortage, models_to_pin, pins_at_hand, with_values
 from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
@@ -354,7 +354,7 @@ def up(
         "leave_at_battery_percent": leave_at_battery,
         "stay_awake": stay_awake,
         "keep_alive_seconds": keep_alive,
-        "pinned_models": tuple(dict.fromkeys([*stored.pinned_models, *models_to_pin(home, pin or ())])),
+        "pinned_models": pins_at_hand(home, [*stored.pinned_models, *models_to_pin(home, pin or ())]),
     }
     settings = with_values(
         dataclasses.replace(stored, **given(**options)), [] if memory is None else [f"memory={memory}"]

@@ -1,7 +1,7 @@
 """Measures the figures of docs/performance.md and prints them as Markdown tables.
 
 Each section is a benchmark of this directory, run in a process of its own. A section that fails does not stop the others; the
-exit code is then 1. All sections together take about 20 minutes on two idle cores. The first run also downloads
+exit code is then 1. All sections together take about 25 minutes on two idle cores. The first run also downloads
 SmolLM2-135M and compiles llama.cpp, into the user's cache directory. The sections' logs are in build/benchmark/.
 """
 

@@ -8,9 +8,11 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import UnknownModel
+from meshinfer.base.ids import parse_model_id
 from meshinfer.cli.app import app
 from meshinfer.cli.model_choice import model_among, model_to_get
 from meshinfer.cli.models import store_of
+from meshinfer.cli.settings import parse_item, pins_at_hand
 from meshinfer.models.pull import pull
 from meshinfer.models.sources.choice import locate
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
@@ -153,6 +155,8 @@ def test_a_stored_id_beats_an_alias_that_the_catalogue_got_later(tmp_path: Path)
 
     assert model_among("gpt-oss-20b", ["gpt-oss-20b", "gpt-oss-20b-tuned"]) == "gpt-oss-20b"
     assert locate("gpt-oss-20b", store, None, local=True) == ("gpt-oss-20b", str(source))
+    pinned = [parse_model_id(parse_item("pinned_models", name)) for name in ("gpt-oss-20b", "smollm2-135m")]
+    assert pins_at_hand(tmp_path / "home", pinned) == ("gpt-oss-20b", "smollm2-135m")
 
 
 def test_run_downloads_no_model_for_a_later_alias_that_once_selected_one_at_hand():
