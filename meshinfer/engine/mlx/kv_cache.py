@@ -223,6 +223,7 @@ class CacheTable:
             return
         self._verified.clear()
         entry.rewind()
+        _unwrap_windows(entry.distinct)
         with recurrences.record(entry.distinct, 1 + draft_tokens) as step:
             yield
         self._verified[number] = step
@@ -497,6 +498,18 @@ _TRIMMABLE = (caches.KVCache, caches.BatchKVCache)
 def is_truncatable(cache: Cache) -> bool:
     """Whether all caches can drop any number of their last tokens at any time."""
     return all(type(own) in _TRIMMABLE for own in cache)
+
+
+def _unwrap_windows(cache: Cache) -> None:
+    """Put the sliding windows of a batch in temporal order, before a step of several tokens.
+
+    For a wrapped one, mlx-lm's mask has one token of padding too many. It would hide the first token of a short session that has
+    shared its batch with a longer one.
+    """
+    for part in (part for own in cache for part in parts_of(own)):
+        if type(part) is caches.BatchRotatingKVCache:
+            window: Any = part
+            window._temporal_order()  # noqa: SLF001 - mlx-lm has no public way
 
 
 def _drop_keys(cache: Any, count: int) -> None:

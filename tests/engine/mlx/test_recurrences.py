@@ -45,6 +45,25 @@ def is_exact(stepper: Stepper) -> bool:
     return found is None or expected is None or bool(mx.allclose(found, expected, atol=1e-3, rtol=1e-3))
 
 
+def test_draft_tokens_attend_to_the_first_token_in_a_window_that_another_session_has_filled(tmp_path: Path):
+    write_weights(tmp_path, "gpt_oss")
+    stepper = stepper_of(load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True))
+
+    def prefill(session: int, tokens: list[int]) -> None:
+        operations = (CacheOperation("new", 10 + session), CacheOperation("merge", session, (10 + session,)))
+        stepper.run(StepControl(operations, session, ((session, 0, len(tokens)),)), mx.array([tokens]))
+
+    prefill(1, [1, 2])
+    expected = stepper.run(StepControl((), 1, ((1, 2, 3),), samples=True), mx.array([[3, 4, 5]]))[1:]
+    stepper.clear()
+    prefill(1, [1, 2])
+    prefill(2, [7] * 9)
+    joins, leaves = CacheOperation("extend", 1, (2,)), CacheOperation("filter", 1, rows=(0,))
+    stepper.run(StepControl((joins,), 1, ((1, 2, 1), (2, 9, 1)), samples=True), mx.array([[3], [7]]))
+    found = stepper.run(StepControl((leaves,), 1, ((1, 3, 2),), samples=True), mx.array([[4, 5]]))
+    assert mx.allclose(found, expected, atol=1e-5).item()
+
+
 def test_a_tensor_group_rolls_back_without_an_all_reduce(tmp_path: Path):
     write_weights(tmp_path, "qwen3_5", vocab_size=96)
 
