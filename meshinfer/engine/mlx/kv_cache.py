@@ -549,7 +549,7 @@ def _with_keys_of(other: Any, cache: Any) -> Any:
         return caches.CacheList(*map(_with_keys_of, others, cache.caches))
     copied = object.__new__(type(cache))
     for name, content in vars(cache).items():
-        setattr(copied, name, getattr(other, name, None) if name in ("keys", "values") else copy_of_cache(content))
+        setattr(copied, name, getattr(other, name, None) if name in ("keys", "values") else _copied(content))
     return copied
 
 
@@ -633,15 +633,20 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
     return singles
 
 
-def copy_of_cache(value: Any) -> Any:
+def copy_of_cache(cache: Any) -> Any:
+    """An independent cache, also of a model's own class. The arrays share their memory until one of the two changes them."""
+    return _copied(cache) if isinstance(cache, KNOWN_CACHES) else copy.deepcopy(cache)
+
+
+def _copied(value: Any) -> Any:
     """A copy of a cache or a part of it. Caches assign to parts of their arrays, which changes only the object they hold."""
     if isinstance(value, mx.array):
         return copy.copy(value)
     if isinstance(value, list | tuple):
         parts: Any = value
-        return type(parts)(copy_of_cache(part) for part in parts)
+        return type(parts)(_copied(part) for part in parts)
     if isinstance(value, KNOWN_CACHES):
         other = copy.copy(value)
-        vars(other).update({name: copy_of_cache(content) for name, content in vars(other).items()})
+        vars(other).update({name: _copied(content) for name, content in vars(other).items()})
         return other
     return value

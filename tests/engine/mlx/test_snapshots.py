@@ -54,6 +54,11 @@ def test_caches_of_mlx_lm_are_restored(name: str):
     assert sizes[2][0] == sizes[3][0] < sizes[2][1]
 
 
+def test_a_cache_of_a_model_s_own_class_is_restored():
+    model = model_of(tiny_config("deepseek_v41"))
+    snapshot_sizes(Stage(model, 0, len(model.layers)))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen4_exp", "glm5_next", "deepseek_v4", "deepseek_v41", "inkling2_loop"])
 def test_caches_of_mlx_vlm_are_restored(name: str, tmp_path: Path):
