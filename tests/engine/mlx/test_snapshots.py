@@ -69,3 +69,19 @@ def test_caches_of_mlx_vlm_are_restored(name: str, tmp_path: Path):
     layers = CONFIGS[name].get("text_config", CONFIGS[name])["num_hidden_layers"]
     snapshot_bytes, cache_bytes = snapshot_sizes(load_seat(tmp_path, 0, layers, computes_float32=True).stage)[-1]
     assert snapshot_bytes < cache_bytes or name == "deepseek_v41"  # its compressed keys are small, and are copied
+
+
+@pytest.mark.slow
+def test_a_snapshot_of_mlx_vlm_s_caches_holds_no_prefill_chunk(tmp_path: Path):
+    pytest.importorskip("mlx_vlm")
+    from tests.engine.mlx.vlm_models import write_model
+
+    write_model(tmp_path, "inkling2_loop")
+    stage = load_seat(tmp_path, 0, None, computes_float32=True).stage
+    run(stage, entry := CacheTable(stage, 1).fresh(), 384)  # MLX copies a view only if that frees 16 KB
+    snapshot = take_snapshot(entry, entry.length)
+    run(stage, entry, 1, 1)
+    mx.synchronize()
+    counted, before = snapshot.size_bytes, mx.get_active_memory()
+    del snapshot
+    assert 0 < before - mx.get_active_memory() < 2 * counted

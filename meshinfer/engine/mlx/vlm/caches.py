@@ -87,6 +87,8 @@ class WrappedCache(_BaseCache):
                     shape = array.shape
                     filled = (*shape[:2], part.offset, *shape[3:]) if name in ("keys", "values") else shape
                     setattr(part, name, _Prefix(shape, filled))
+        for array in other.state:  # a view, such as a convolution's state, would hold a whole prefill chunk
+            array[...] = mx.contiguous(array)
         return other
 
     def restored(self, later: WrappedCache) -> WrappedCache:
