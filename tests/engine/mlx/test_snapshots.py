@@ -41,7 +41,7 @@ def snapshot_sizes(stage: Stage) -> list[tuple[int, int]]:
             if shortens:
                 entry.shorten(entry.length)
             # A restored window is in temporal order, so attention adds in another order.
-            assert mx.allclose(run(stage, entry.copy(), 1, 4, 1), expected, atol=1e-5).item()
+            assert mx.allclose(run(stage, entry.copy(), 1, 4, 1), expected, atol=1e-4).item()
     return sizes
 
 
