@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
@@ -250,7 +251,8 @@ def test_a_remembered_load_names_its_engine_only_if_that_is_not_the_default(engi
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         placement = Placement(A, "00", 4, "pipeline", DIRECT, 256, 1, (Seat(node.node_id, 0, 4),), engine=engine)
-        load = Place(A, Workload(), Constraints(), placement)
+        posted = placement_from_json(json.loads(json.dumps(placement_to_json(placement))))
+        load = Place(A, Workload(), Constraints(), posted)
         await node.serving.planner_client.loads.remember(load)
         (entry,) = json.loads((node.home / FILE_NAME).read_text())
         assert entry["placement"].get("engine") == stored

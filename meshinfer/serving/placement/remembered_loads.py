@@ -170,9 +170,10 @@ class RememberedLoads:
 def _stored_form(ask: Place) -> dict[str, Any]:
     """An entry of the file. The default engine and KV format are omitted, so that files keep their earlier format."""
     entry: dict[str, Any] = msgspec.to_builtins(ask)
+    # msgspec already omits the fields that a posted placement left out.
     if ask.placement is not None and ask.placement.engine == DEFAULT_ENGINE:
-        del entry["placement"]["engine"]
+        entry["placement"].pop("engine", None)
     for part in (entry["constraints"], entry["placement"]):
-        if part and not part["kv_cache"]:
-            del part["kv_cache"]
+        if part and not part.get("kv_cache"):
+            part.pop("kv_cache", None)
     return entry
