@@ -264,7 +264,9 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
 def reserved(preview: Any) -> str:
     """The KV cache that the placement reserves at first. Without --concurrency that depends on what is free."""
     placement = preview.get("placement") or {}
-    stored = f" in {preview['kv_cache']}" if "kv_cache" in preview else ""  # not from an agent of an earlier release
+    formats = {each.get("kv_cache") for each in preview.get("memory", ())}
+    kv_format = formats.pop() if len(formats) == 1 else preview.get("kv_cache")
+    stored = f" in {kv_format}" if kv_format else ""  # not from an agent of an earlier release
     return f"KV cache for {cache_tokens(placement):,} tokens{stored}  " if "concurrency" in placement else ""
 
 

@@ -81,6 +81,14 @@ def test_the_chosen_plan_names_its_kv_cache(planner: ScriptedAgent):
     assert "at once" not in shown
 
 
+def test_the_heading_names_the_format_that_all_nodes_store(planner: ScriptedAgent):
+    placement = {"concurrency": 1, "context_tokens": 4096, "placement_id": "ab12"}
+    seats = [each | {"kv_cache": "f32"} for each in CHOICE["memory"]]
+    own_cache = {**CHOICE, "placement": placement, "kv_cache": "f16", "memory": seats}
+    planner.says("/instance/previews", {"previews": [own_cache]})
+    assert "KV cache for 4,096 tokens in f32" in run(planner).stdout
+
+
 def test_nodes_that_share_layers_are_joined(planner: ScriptedAgent):
     planner.says("/instance/previews", {"previews": [plan_of((ANNA, 0, 6), (BEN, 0, 6), reason="faster")]})
     assert "anna + ben 0–5" in run(planner, "--strategy", "tensor").stdout
