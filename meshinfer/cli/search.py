@@ -25,6 +25,7 @@ _WORKING_BYTES = 128 * 2**20
 _NAMED_NODES = 3
 _THIS_MACHINE = "this machine"
 _SEPARATE_HEAD = "only an MTP head: name it as --draft of its model"
+_NEEDS_VLM = "needs mlx-vlm"
 
 
 def search(
@@ -60,7 +61,8 @@ def search(
         err.print(f"Only the catalogue was searched: {printable(error.what)}", markup=False, soft_wrap=True)
         matches = []
     for match in matches:
-        facts = {"problem": match.problem, "about": _SEPARATE_HEAD if match.is_separate_head else ""}
+        about = _SEPARATE_HEAD if match.is_separate_head else _NEEDS_VLM if match.needs_vlm else ""
+        facts = {"problem": match.problem, "about": about}
         row = rows.get(match.model_id) or _row(match.model_id, match.size_bytes, rooms, **facts)
         rows[match.model_id] = row | {"downloads": match.downloads, "gated": match.is_gated}
     found = sorted(rows.values(), key=lambda row: (bool(row["problem"]), not row["fits"]))
@@ -114,7 +116,7 @@ def _table(rows: list[dict[str, Any]]) -> Table:
             format_bytes(row["size_bytes"]) if row["size_bytes"] else "",
             "" if row["downloads"] is None else f"{row['downloads']:,}",
             Text(printable(_fit(row)), style="green" if row["fits"] else ""),
-            Text(printable(row["problem"] or row["about"] or gated), style="dim"),
+            Text(printable(row["problem"] or "; ".join(filter(None, (row["about"], gated)))), style="dim"),
         )
     return table
 

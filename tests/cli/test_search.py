@@ -30,7 +30,7 @@ def summary(downloads: int, model_type: str = "llama", **more: Any) -> dict[str,
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
     quantised = {f"otter-{kind}.gguf": OnlyHeader(b"", gib * GIB) for kind, gib in (("Q8_0", 8), ("Q4_K_M", 4))}
-    models = {
+    models: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
         "lab/Otter-2-8B-mlx": (weights(4), summary(50)),
         "lab/Otter-2-20B": (weights(12), summary(900, gated="manual")),
         "lab/Otter-2-70B": (weights(40), summary(5000)),
@@ -40,6 +40,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
         "lab/Otter-pickled": ({"config.json": b"{}", "pytorch_model.bin": b"x"}, summary(1)),
         "lab/Otter-speech": (weights(1), summary(9999, pipeline_tag="text-to-speech")),
         "lab/Heron-MTP": (weights(1), summary(5, "qwen3_5_mtp")),
+        "lab/Stork": (weights(1), summary(5, "glm5_next", gated="manual")),
         "mlx-community/gpt-oss-20b-MXFP4-Q8": (weights(11), summary(123_456, "gpt_oss")),
     }
     with hub_server({name: files for name, (files, _) in models.items()}) as running:
@@ -138,3 +139,8 @@ def test_a_separate_mtp_head_is_found_with_its_use(mesh: ScriptedAgent):
 
     assert (row["problem"], row["fits"]) == ("", True)
     assert "--draft" in row["about"]
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_type_that_needs_the_extra_is_marked(mesh: ScriptedAgent):
+    assert "needs mlx-vlm; gated" in " ".join(search(mesh, "stork").stdout.split())

@@ -51,6 +51,7 @@ class HubMatch:
     problem: str
     """Why it cannot run here; empty if no reason is known."""
     is_separate_head: bool = False
+    needs_vlm: bool = False
 
 
 def search_words(text: str) -> list[str]:
@@ -137,5 +138,6 @@ def _match(model: ModelInfo) -> HubMatch | None:
         problem = problem or error.what
     except MeshinferError:
         pass  # it is listed without a size
-    is_head = _text(model.config, "model_type") in SEPARATE_HEADS
-    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem, is_head)
+    model_type = _text(model.config, "model_type")
+    is_head, needs_vlm = model_type in SEPARATE_HEADS, model_type in VLM_FAMILIES
+    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem, is_head, needs_vlm)
