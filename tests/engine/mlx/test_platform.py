@@ -255,3 +255,8 @@ def test_the_process_is_described_and_keeps_its_limit_of_open_files() -> None:
     assert report["float32"] == report["is_cpu"]
     assert report["accelerator"]
     assert report["device"] >= 0
+
+
+def test_no_test_module_imports_mlx_before_the_kernels() -> None:
+    """Otherwise the tests of the kernels are skipped, and all others run without them."""
+    assert "MLX was loaded before" not in prepare_process().kernels.told
