@@ -35,6 +35,8 @@ from meshinfer.cli.terminal import Table, err, out, print_json, printable, with_
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
+_NO_SNAPSHOTS = "No memory is left for snapshots: near this context, a next turn may compute its whole prompt again."
+
 
 def plan(
     model: ModelArgument,
@@ -203,6 +205,8 @@ def previews(
         chosen = Text.assemble(("Chosen  ", "bold green"), route(plans[0], nodes), (about, "dim"))
         parts += [chosen, memory_table(plans[0], nodes)]
         parts += map(Text, other_formats(plans[0], nodes))
+        if _lacks_snapshots(plans[0]):
+            parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
         if plans[0].get("prediction"):
             parts.append(Text(figures(plans[0]["prediction"])))
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
@@ -222,6 +226,11 @@ def previews(
         parts += ["", Text("Refused", style="bold")]
         parts += [Text(printable(with_home(line, home))) for line in told_once(refusals, nodes)]
     return Group(*parts)
+
+
+def _lacks_snapshots(preview: Any) -> bool:
+    seats = preview["memory"]
+    return any(seat.get("state_bytes") for seat in seats) and not any(seat.get("snapshot_bytes") for seat in seats)
 
 
 def downloads(download: Any, fetches: Sequence[Any], nodes: dict[str, Any]) -> list[str]:

@@ -220,6 +220,11 @@ def test_states_and_snapshots_are_shown_beside_the_kv_cache(planner: ScriptedAge
 
     assert "KV CACHE STATE SNAPSHOTS PREFILL" in shown
     assert "100 B 200 B 400 B" in shown
+    assert "No memory is left for snapshots" not in shown
+
+    parts["snapshot_bytes"] = 0
+    planner.says("/instance/previews", {"previews": [{**CHOICE, "memory": [memory(node) | parts for node in NODES]}]})
+    assert "No memory is left for snapshots" in run(planner).stdout
 
 
 def test_equal_refusals_are_combined_in_one_line():
