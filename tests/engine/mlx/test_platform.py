@@ -32,6 +32,7 @@ from meshinfer.engine.mlx.cpu.build import (
     processor_flags,
     targets,
 )
+from meshinfer.engine.mlx.platform import prepare_process
 
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="CPU kernels are for Linux")
 REAL_LIBRARY = built_library()
