@@ -391,7 +391,10 @@ class FakeRunner:
             thread.sleep(seconds / 10)
         self._say(Loaded(1000, 1000, seconds))
         is_recurrent = load.placement.model_id in self._fabric.recurrent_models
-        self._stage = TimedStage(load, partial(self._compute, load), is_recurrent=is_recurrent)
+        # Not `partial`: `load` changes with each epoch.
+        self._stage = TimedStage(
+            load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
+        )
         exchange: Any = partial(VirtualExchange, thread)
         while True:
             parts = self._stage, self._mailbox, self._counters, self._say
