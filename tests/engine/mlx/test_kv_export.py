@@ -30,10 +30,11 @@ def test_an_imported_cache_continues_with_the_same_tokens(name: str):
     assert list(target.origin.cached.values()) == [len(cached)]
 
 
-def test_a_window_that_has_wrapped_is_exported_only_at_its_end():
+def test_a_window_that_has_wrapped_is_exported_only_at_its_end_or_a_snapshot():
     pipeline = FragilePipeline("gemma3_text")
     pipeline.run([wanted(1, PROMPT, 1, GREEDY)])
-    assert pipeline.stages[0].export_prefix(PROMPT[:-1]) is None
+    assert pipeline.stages[0].export_prefix(PROMPT[:-2]) is None
+    assert pipeline.stages[0].export_prefix(PROMPT[:-1]) is not None
     assert pipeline.stages[0].export_prefix(PROMPT, 30) is not None
 
 
