@@ -8,6 +8,7 @@ from pathlib import Path
 from tests.e2e.mesh import get, local_mesh, wait_until
 
 
+@pytest.mark.slow
 def test_agents_with_the_same_key_warn_about_each_other(tmp_path: Path, model_store: Path) -> None:
     with local_mesh(tmp_path, model_store, ("alpha", "beta")) as here:
         home = tmp_path / "gamma"

@@ -17,6 +17,7 @@ pytestmark = [
 OPTIONS = ("--no-discovery", "--memory", "1GiB", "--context", "512", "--concurrency", "1")
 
 
+@pytest.mark.slow
 def test_agent_answers_and_restarts_with_a_full_disk(tmp_path: Path, model_store: Path) -> None:
     with SmallDisks(tmp_path) as machines:
         home = machines.move_in("solo")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator
 
+import pytest
 import trio
 
 from meshinfer.testing.cluster import Cluster, SimNode
@@ -57,6 +58,7 @@ def held(cluster: Cluster) -> dict[str, Counter[str]]:
     return {node.name: tasks(node) + sizes(node.serving, node.mesh) for node in cluster.nodes}
 
 
+@pytest.mark.slow
 async def test_idle_agents_do_not_grow(autojump_clock) -> None:
     async with three_of(4) as cluster:
         for seed, node in enumerate(cluster.nodes):

@@ -323,6 +323,7 @@ async def test_a_dial_without_an_answer_times_out(nodes: Nodes):
             await here.dial(f"127.0.0.1:{silent.socket.getsockname()[1]}", None, 0.3)
 
 
+@pytest.mark.slow
 async def test_a_node_accepts_more_than_250_connections_in_its_lifetime(nodes: Nodes):
     """The library's own listener leaks a slot per connection and stops accepting after 250. 6 clients × 43 are 258."""
     server = await nodes.start("server")
