@@ -77,7 +77,7 @@ def search(
 
 
 def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[str, int]]:
-    """By node id, its name and its memory for a model. Without an agent: those of this machine."""
+    """Each node's name and memory for a model, by node id. Without an agent, this machine is the only node."""
     settings = settings_of(home)
     try:
         nodes: dict[str, Any] = get(agent_url(api, home), api_key, "/topology")["nodes"]

@@ -9,7 +9,7 @@ differ only in their inputs and their position, so one is captured with these as
 A captured step writes into the memory of the caches (`captured_caches`). So it runs again only while nothing else holds one
 of their arrays; a usual step leaves such an array as it is.
 
-The results have the same bits as those of usual steps. Models with their own attention, such as latent attention, always take
+Captured and usual steps give bit-identical results. Models with their own attention, such as latent attention, always take
 usual steps. Captured and usual steps run the same all-reduces, so each tensor rank chooses for itself.
 """
 

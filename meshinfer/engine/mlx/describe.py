@@ -367,7 +367,7 @@ def _layer_cards(
         charged.update(new)
         cost = sum((costs[index] for index in new), start=_CacheCost())
         seen = sum((costs[index] for index in wiring.cache_indices), start=_CacheCost())
-        # Some layers get keys and values as arguments (Gemma 4): those of the latest layer with the same kind of attention.
+        # Some layers (Gemma 4) get the keys and values of the latest layer with the same kind of attention as arguments.
         if not isinstance(layer, VlmBlock) and (kind := _attention_kind(layer)):
             seen = latest[kind] = seen if seen.per_token else latest.get(kind, seen)
         states = [state for index in new for state in _states(cache[index])]

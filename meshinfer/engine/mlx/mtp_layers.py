@@ -88,7 +88,7 @@ class HeadLayers:
     model: nn.Module
     parts: ModelParts
     tensors: dict[FileTensor, mx.array]
-    """Those of the files that it is made of."""
+    """The head's tensors, as they are in the weight files."""
     has_latent_attention: bool
 
     def make_cache(self) -> list[Any]:
@@ -192,7 +192,7 @@ def _head_config(config: Mapping[str, Any]) -> dict[str, Any]:
         case "nemotron":
             pattern, types = text.get("mtp_hybrid_override_pattern"), text.get("mtp_layers_block_type")
             text |= {"hybrid_override_pattern": pattern, "layers_block_type": types, "layer_types": None}
-    # Settings for single layers are those of the model. mlx-lm infers the head's from the shapes of its scales.
+    # Per-layer settings belong to the model. mlx-lm infers the head's settings from the shapes of its scales.
     given = config.get("mtplx_mtp_quantization") or config.get("quantization") or {}
     quantization = {key: given[key] for key in ("group_size", "bits", "mode") if key in given}
     return text | {"model_type": model_type, "text_config": text, "quantization": quantization or None}
@@ -206,7 +206,7 @@ def _path_in(parts: ModelParts, config: Mapping[str, Any], tensor: str) -> str |
 
 
 def _with_stacked_experts(weights: Mapping[str, mx.array]) -> dict[str, mx.array]:
-    """mlx-lm does not stack those of Qwen 3.5, and takes single ones as a sign to shift the norms of Qwen3-Next."""
+    """mlx-lm does not stack Qwen 3.5's experts. For Qwen3-Next, unstacked experts would make it shift the norms."""
     others: dict[str, mx.array] = {}
     experts: dict[str, dict[int, mx.array]] = {}
     for path, array in weights.items():

@@ -202,7 +202,7 @@ def _with_random_weights(
 
 
 def _batch_cache(stage: Stage, rows: int = 1) -> list[Any]:
-    """Empty batch caches, as a seat uses them: other stages' layers share those of this one."""
+    """Empty batch caches, as a seat uses them: other stages' layers alias this stage's caches."""
     single = stage.make_cache()
     merged = {id(entry): entry.merge([entry] * rows) for entry in single}
     return [merged[id(entry)] for entry in single]

@@ -64,7 +64,7 @@ LEAST_CHUNK_RUNS = 3
 RECURRENT_LAYERS = 8
 """Recurrent layers of a decode step. Their states have 16 MB: more than a core's own caches hold."""
 RECURRENCE_SHARE = 0.3
-"""Each recurrence lengthens a probe by at most this share. Nodes measure only those of the models in their mesh."""
+"""Each recurrence lengthens a probe by at most this share. A node measures only recurrences that its mesh's models use."""
 _NOISE_SHARE = 0.05
 """An addition of less than this share to a run's time is taken for noise."""
 LARGEST_WITHOUT_KERNELS = LayerShape(hidden=512, intermediate=1536, heads=8, kv_heads=2)

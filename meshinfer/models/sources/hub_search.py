@@ -66,7 +66,7 @@ def has_words(words: list[str], text: str) -> bool:
 
 
 def search_hub(words: list[str], limit: int) -> list[HubMatch]:
-    """At most `limit` models with all `words` in their names: those of a supported type first, then by downloads.
+    """At most `limit` models with all `words` in their names, sorted by support for their type, then by downloads.
 
     Raises:
         MeshinferError: the hub cannot be reached, or refuses.
