@@ -96,6 +96,17 @@ class MtpCard:
 
 
 @dataclass(frozen=True, slots=True)
+class EngineCard:
+    """How one engine runs a model."""
+
+    engine: Annotated[str, sized(1, 32)]
+    cut_points: Annotated[tuple[Count, ...], sized(0, 1024)] = ()
+    """Layers before which this engine can split the model; ascending."""
+    why_whole: Annotated[str, sized(0, 300)] = ""
+    """Why it has no cut points, as a clause that can follow "because". Empty if it has some."""
+
+
+@dataclass(frozen=True, slots=True)
 class ModelCard:
     """Everything that the planner needs to know about a model."""
 
@@ -154,6 +165,18 @@ class ModelCard:
     """Whether its caches can drop rejected draft tokens."""
     mtp: MtpCard | None = None
     """The head in its files, or the separate one with which it is to be placed (`with_draft`)."""
+    engines: Annotated[tuple[EngineCard, ...], sized(0, 8)] = ()
+    """The engines that run it; the other fields describe it for the first one. Empty: MLX alone, with `cut_points`."""
+
+    @property
+    def engine_names(self) -> tuple[str, ...]:
+        """The names of the engines that run it."""
+        return tuple(each.engine for each in self.engines) or ("mlx",)
+
+    def on_engine(self, engine: str) -> EngineCard | None:
+        """How `engine` runs it; None if it does not."""
+        listed = self.engines or (EngineCard("mlx", self.cut_points),)
+        return next((each for each in listed if each.engine == engine), None)
 
     @property
     def is_separate_head(self) -> bool:
