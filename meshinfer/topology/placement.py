@@ -6,7 +6,7 @@ deleted and posted again, and a changed placement has another id.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from typing import Annotated, Final, Literal
 
@@ -29,10 +29,48 @@ JACCL: Final = "mlx-jaccl"
 EngineName = Annotated[str, sized(1, 32)]
 DEFAULT_ENGINE: Final = "mlx"
 """The engine of cards and placements that name none."""
+LLAMA_ENGINE: Final = "llama"
+"""llama.cpp. The only engine whose seats choose their devices."""
 
 # An upper bound for input: 1024 layers is four times the deepest published model.
 LayerIndex = Annotated[int, between(0, 1024)]
 MAX_SEATS = 256
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceLayers:
+    """A number of consecutive layers on one GPU."""
+
+    device_id: Annotated[str, sized(1, 64)]
+    layers: Annotated[int, between(1, 1024)]
+
+
+@dataclass(frozen=True, slots=True)
+class Offload:
+    """Where on its node a seat of llama.cpp has its layers. By default, all are on the CPU and in RAM.
+
+    ```
+    layers     | CPU     | gpus[0]          | gpus[1]         | the LM head is with the last layer, the embedding in RAM
+    experts    | disk | RAM         | with their layers       |
+               0      ^ disk_expert_layers
+                                    ^ cpu_expert_layers
+    ```
+    """
+
+    gpus: Annotated[tuple[DeviceLayers, ...], sized(0, 16)] = ()
+    """They run the seat's last layers, in this order. The CPU runs those before."""
+    cpu_expert_layers: LayerIndex = 0
+    """The CPU computes the experts of this many of the seat's first layers, also if a GPU runs the rest of those layers."""
+    disk_expert_layers: LayerIndex = 0
+    """The experts of this many of the seat's first layers stay memory-mapped, and no memory is reserved for them. The CPU
+    computes them."""
+
+    @property
+    def gpu_layers(self) -> int:
+        return sum(each.layers for each in self.gpus)
+
+
+NO_OFFLOAD: Final = Offload()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +82,9 @@ class Seat:
     end: LayerIndex
     rank: Annotated[int, between(0, 63)] = 0
     ranks: Annotated[int, between(1, 64)] = 1
+    engine: Annotated[str, sized(0, 32)] = ""
+    """Empty: that of the placement. Read it with `Placement.engine_of`."""
+    offload: Offload = NO_OFFLOAD
 
     @property
     def layers(self) -> int:
@@ -72,7 +113,7 @@ class Placement:
     is_fixed: bool = field(default=False, compare=False)
     """A user chose its nodes, layers, strategy or objective, so it is not moved for speed. Not part of the id."""
     engine: EngineName = DEFAULT_ENGINE
-    """The engine that runs every seat."""
+    """The engine of the seats that name none."""
     snapshots: Annotated[int, between(0, 2**16)] = field(default=0, compare=False)
     """Snapshots of recurrent states and sliding windows for which every seat has memory beside the pool. The planner sets it
     from the free memory (`planning.snapshots`). Not part of the id."""
@@ -81,6 +122,19 @@ class Placement:
     part of the id: nodes of earlier releases drop the field, and store what they compute."""
     mtp: bool = field(default=False, compare=False)
     """The last stage runs a multi-token prediction head: the model's own, or `draft` if that is one. Not part of the id."""
+    is_engine_forced: bool = field(default=False, compare=False)
+    """A user chose `engine`, so later epochs keep it. Not part of the id."""
+    allows_disk_experts: bool = field(default=False, compare=False)
+    """A user allowed experts to stay on the disk, which holds for later epochs too. Not part of the id."""
+
+    def engine_of(self, seat: Seat) -> str:
+        """The engine that runs one of its seats."""
+        return seat.engine or self.engine
+
+    @property
+    def engines(self) -> tuple[str, ...]:
+        """The engines of its seats without duplicates, in pipeline order."""
+        return tuple(dict.fromkeys(map(self.engine_of, self.seats)))
 
     @property
     def kv_format(self) -> KvFormat:
@@ -93,8 +147,10 @@ class Placement:
         content = (self.model_id, self.model_digest, self.layer_count, self.strategy, self.channel)
         encoding = () if self.activations == "exact" else (self.activations,)  # ids of the first release have none
         engine = () if self.engine == DEFAULT_ENGINE else (("engine", self.engine),)
+        is_plain = all(self.engine_of(s) == self.engine and s.offload == NO_OFFLOAD for s in self.seats)
+        devices = () if is_plain else (tuple((self.engine_of(s), astuple(s.offload)) for s in self.seats),)
         reserved = (self.context_tokens, self.concurrency)
-        return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding, *engine)).encode()))
+        return PlacementId(digest_hex(repr((*content, *reserved, seats, *encoding, *engine, *devices)).encode()))
 
     @property
     def pool_tokens(self) -> int:
@@ -141,7 +197,7 @@ class Placement:
         """Check that every layer has exactly one stage, in order, and that no tensor rank is missing.
 
         Raises:
-            BadInput: the text names the first gap, overlap or incomplete tensor group.
+            BadInput: the text names the first gap, overlap, incomplete tensor group or impossible offload.
         """
         position = 0
         for stage in self.stages:
@@ -159,8 +215,22 @@ class Placement:
                     do="assign every layer to exactly one stage, in order",
                 )
             position = seat.end
+        for index, seat in enumerate(self.seats):
+            self._validate_offload(index, seat)
         if position != self.layer_count:
             raise BadInput(
                 f"the seats hold layers [0, {position})",
                 expected=f"all {self.layer_count} layers of {self.model_id}",
             )
+
+    def _validate_offload(self, index: int, seat: Seat) -> None:
+        offload = seat.offload
+        if offload != NO_OFFLOAD and self.engine_of(seat) != LLAMA_ENGINE:
+            raise BadInput(
+                f"seat {index} names devices for the engine {self.engine_of(seat)}",
+                expected=f"devices only for the engine {LLAMA_ENGINE}",
+            )
+        if max(offload.gpu_layers, offload.cpu_expert_layers, offload.disk_expert_layers) > seat.layers:
+            raise BadInput(f"seat {index} offloads more layers than it holds", expected=f"at most {seat.layers}")
+        if len({each.device_id for each in offload.gpus}) < len(offload.gpus):
+            raise BadInput(f"seat {index} names a device twice", expected="one number of layers for each device")
