@@ -20,6 +20,19 @@ def usable_cores() -> int:
     return cores if share is None else max(1, min(cores, int(share)))
 
 
+def thread_count() -> int:
+    """MESHINFER_THREADS, or as many as there are physical cores that this process may use.
+
+    OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
+    """
+    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
+        value = os.environ.get(name, "")
+        if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
+            return int(value)
+    usable = usable_cores()
+    return min(psutil.cpu_count(logical=False) or usable, usable)
+
+
 def group_share(own_groups: Path = OWN_GROUPS, mounts: Path = MOUNTS) -> float | None:
     """The smallest share that this process's control groups allow, in cores; None if none has a limit."""
     shares: list[float] = []

@@ -10,10 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-import psutil
-
 from meshinfer.engine.mlx.cpu.build import CannotBuild, build_library, built_library
-from meshinfer.system.cpu import usable_cores
+from meshinfer.system.cpu import thread_count
 from meshinfer.system.host import is_linux, system_name
 
 _OFF = ("off", "none", "0")
@@ -72,16 +70,3 @@ def _slow(reason: str) -> KernelStatus:
         f"MLX's own operations: {reason}",
         slow_because=f"This node computes about ten times slower than it could: {reason}",
     )
-
-
-def thread_count() -> int:
-    """MESHINFER_THREADS, or as many as there are physical cores that this process may use.
-
-    OPENBLAS_NUM_THREADS has the same effect; it is the name of the first release.
-    """
-    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
-        value = os.environ.get(name, "")
-        if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
-            return int(value)
-    usable = usable_cores()
-    return min(psutil.cpu_count(logical=False) or usable, usable)

@@ -1,0 +1,1 @@
+"""llama.cpp behind the engine interface. Only modules that import `library` need the extra `llama`."""

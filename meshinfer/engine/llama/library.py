@@ -1,0 +1,116 @@
+"""Loads llama.cpp: `lc` is its Python binding, and `ggml_function` finds the functions that the binding lacks.
+
+Importing this module raises MissingExtra without the extra `llama`. It starts no GPU: the first use of a backend does.
+
+llama.cpp reports a failure as a null pointer or a code, and its reason only in the log. `failure` makes an error of both.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import logging
+import os
+import re
+from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+from meshinfer.base.errors import MeshinferError, MissingExtra, OutOfMemory
+
+log = logging.getLogger(__name__)
+
+_ENVIRONMENT = {
+    "GGML_NO_BACKTRACE": "1",  # an abort would start a debugger, and bury its message under the stack
+    # Idle OpenMP threads spin for 0.1 to 0.4 ms instead of 3 to 200 ms, in which they would slow other stages on these cores.
+    "GOMP_SPINCOUNT": "20000",
+    "KMP_BLOCKTIME": "1",
+}
+_WARNING, _ERROR, _CONTINUED = 3, 4, 5
+"""Of `ggml_log_level`."""
+_ALLOCATION_FAILED = re.compile(
+    r"(failed|unable) to allocate|allocat\w+ .*failed|out of ?(device|host)? ?memory|bad_alloc|insufficient memory",
+    re.IGNORECASE,
+)
+
+
+def _import_binding() -> Any:
+    for name, value in _ENVIRONMENT.items():
+        os.environ.setdefault(name, value)
+    try:
+        return importlib.import_module("llama_cpp.llama_cpp")
+    except ImportError:
+        raise MissingExtra("llama.cpp is not installed on this node", do="run `meshinfer engine install`") from None
+    except (OSError, RuntimeError, AttributeError) as error:  # a driver is missing, or it is another version
+        raise MissingExtra(f"llama.cpp cannot be loaded: {error}", do="run `meshinfer engine install`") from None
+
+
+lc: Any = _import_binding()
+
+
+@cache
+def _libraries() -> tuple[ctypes.CDLL, ...]:
+    """On Windows, a library does not give the symbols of its dependencies."""
+    loader = importlib.import_module("llama_cpp._ctypes_extensions")
+    return (lc._lib, *(loader.load_shared_library(name, lc._base_path) for name in ("ggml-base", "ggml")))  # noqa: SLF001
+
+
+def ggml_function(name: str, result: Any, *arguments: Any) -> Any:
+    """The C function of llama.cpp or ggml with this name, and these ctypes types. Raises AttributeError if there is none."""
+    for library in _libraries():
+        if hasattr(library, name):
+            return ctypes.CFUNCTYPE(result, *arguments)((name, library))
+    raise AttributeError(f"llama.cpp has no function {name}")
+
+
+class _Log:
+    """Joins llama.cpp's fragments to lines, and passes them to this process's log."""
+
+    def __init__(self) -> None:
+        self.errors: deque[str] = deque(maxlen=8)
+        self.listeners: list[list[str]] = []
+        self._level, self._line = 0, ""
+
+    def write(self, level: int, text: bytes, _user_data: object) -> None:
+        if level != _CONTINUED:
+            self._level = level
+        *lines, self._line = (self._line + text.decode(errors="replace")).split("\n")
+        for line in filter(None, map(str.strip, lines)):
+            for listener in self.listeners:
+                listener.append(line)
+            if self._level == _ERROR:
+                self.errors.append(line)
+            log.log(logging.INFO if self._level in (_WARNING, _ERROR) else logging.DEBUG, "%s", line)
+
+
+_log = _Log()
+_log_callback = lc.llama_log_callback(_log.write)
+lc.llama_log_set(_log_callback, None)
+
+
+@cache
+def start_backends() -> None:
+    """Start llama.cpp and find its devices. Call this before a model is loaded."""
+    lc.llama_backend_init()
+
+
+@contextmanager
+def logged_lines() -> Generator[list[str]]:
+    """The lines that llama.cpp logs in this context, at any level. `failure` then names only errors among them."""
+    _log.errors.clear()
+    _log.listeners.append([])
+    try:
+        yield _log.listeners[-1]
+    finally:
+        _log.listeners.pop()
+
+
+def failure(what: str, kind: type[MeshinferError] = MeshinferError, *, do: str = "") -> MeshinferError:
+    """The error for a call that has just failed, with the first reason in the log. OutOfMemory if an allocation failed."""
+    errors = [re.sub(r"^(\w+: )+", "", line) for line in _log.errors]
+    _log.errors.clear()
+    if allocation := next(filter(_ALLOCATION_FAILED.search, errors), None):
+        return OutOfMemory(f"{what}: {allocation}", do="close other programs, or use a smaller context")
+    return kind(f"{what}: {errors[0]}" if errors else what, do=do)
