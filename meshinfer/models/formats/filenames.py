@@ -66,6 +66,7 @@ KINDS = (
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+=@,() -]{0,127}")
 SHARD = re.compile(r"(.+?)-(\d+)-of-(\d+)\.(safetensors|gguf)")
 """One file of a numbered set."""
+_GGUF_WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.gguf")
 _GGUF_TYPE = re.compile(r"(?<![A-Za-z0-9])(I?Q\d\w*|BF16|F16|F32|MXFP4\w*|TQ\d\w*)(?=[-.]|$)", re.IGNORECASE)
 _MAX_SHARDS = 1024
 """As many files as a manifest can list."""
@@ -105,6 +106,11 @@ def stored_name(path: Path) -> str:
 def is_weights(name: str) -> bool:
     """Whether a file of this name contains tensors."""
     return fnmatchcase(name, WEIGHTS_PATTERN)
+
+
+def is_gguf_weights(name: str) -> bool:
+    """Whether this is the name of a GGUF file in the store (`models.formats.gguf.stored_gguf_names`)."""
+    return _GGUF_WEIGHTS.fullmatch(name) is not None
 
 
 def gguf_type(name: str) -> str:

@@ -1,22 +1,27 @@
 """GGUF files: recognises them, finds the files of a model that llama.cpp's `gguf-split` has split, and reads headers.
 
 A header has the metadata, and the names, types and shapes of the tensors. Every number in it is checked.
+
+A stored GGUF model is a directory with the unchanged file as `model.gguf`, or its parts as `model-00001-of-00003.gguf` and so
+on. Its other files are small, and derived from the header.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from functools import cached_property
 from math import prod
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.formats.filenames import SHARD, missing_shards, shard_set
+from meshinfer.models.formats.filenames import SHARD, is_gguf_weights, missing_shards, shard_set
 
 GGUF_ARCHITECTURES = frozenset({"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen3moe"})
-"""Those that the engine converts. A search needs them without starting it."""
+"""Those that MLX runs. A search needs them without starting it."""
 
 # type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
@@ -25,37 +30,152 @@ TENSOR_TYPES = {
     10: ("Q2_K", 256, 84), 11: ("Q3_K", 256, 110), 12: ("Q4_K", 256, 144), 13: ("Q5_K", 256, 176), 14: ("Q6_K", 256, 210),
     20: ("IQ4_NL", 32, 18), 23: ("IQ4_XS", 256, 136), 39: ("MXFP4", 32, 17),
 }  # fmt: skip
+"""The types that MLX reads."""
+GGML_TYPES = TENSOR_TYPES | {
+    9: ("Q8_1", 32, 36), 15: ("Q8_K", 256, 292), 41: ("Q1_0", 128, 18), 42: ("Q2_0", 64, 18),
+    19: ("IQ1_S", 256, 50), 29: ("IQ1_M", 256, 56), 16: ("IQ2_XXS", 256, 66), 17: ("IQ2_XS", 256, 74), 22: ("IQ2_S", 256, 82),
+    18: ("IQ3_XXS", 256, 98), 21: ("IQ3_S", 256, 110), 34: ("TQ1_0", 256, 54), 35: ("TQ2_0", 256, 66),
+    40: ("NVFP4", 64, 36), 43: ("F8_E4M3", 1, 1),
+    24: ("I8", 1, 1), 25: ("I16", 1, 2), 26: ("I32", 1, 4), 27: ("I64", 1, 8), 28: ("F64", 1, 8),
+}  # fmt: skip
+"""All types of the pinned llama.cpp."""
 
 
 def kind_of(number: int) -> str:
-    """Our name of a tensor's type. MLX has an `mxfp4` of its own."""
-    name = TENSOR_TYPES[number][0].lower()
-    return f"{name}_gguf" if name == "mxfp4" else name
+    """Our name of a tensor's type. MLX has an `mxfp4` and an `nvfp4` of its own."""
+    name = GGML_TYPES[number][0].lower()
+    return f"{name}_gguf" if name in ("mxfp4", "nvfp4") else name
 
 
 BLOCK_SIZES = {kind_of(number): (weights, size) for number, (_, weights, size) in TENSOR_TYPES.items() if weights > 1}
-"""Weights and bytes of a block, by our names of the quantised types."""
+"""Weights and bytes of a block, by our names of the quantised types that MLX reads."""
 
 _MAX_COUNT = 2**24
 """Limit for the entries of a metadata array: four times the merges of the largest vocabulary."""
 _MAX_TEXT_BYTES = 2**24
 
 
+class GgufValueType(IntEnum):
+    """The types of metadata, with their numbers in the file."""
+
+    UINT8, INT8, UINT16, INT16, UINT32, INT32, FLOAT32, BOOL, STRING, ARRAY, UINT64, INT64, FLOAT64 = range(13)
+
+
+SCALAR_FORMATS = {
+    0: "<B", 1: "<b", 2: "<H", 3: "<h", 4: "<I", 5: "<i", 6: "<f", 7: "<?", 10: "<Q", 11: "<q", 12: "<d",
+}  # fmt: skip
+"""The `struct` format of each `GgufValueType` with a fixed size."""
+
+
 @dataclass(frozen=True, slots=True)
+class GgufTensor:
+    """What a tensor is, and where its bytes are."""
+
+    name: str
+    type: int
+    """A key of `GGML_TYPES`, unless the file is newer than the pinned llama.cpp."""
+    shape: tuple[int, ...]
+    """The slowest dimension first, as in numpy. ggml has the opposite order."""
+    file: Path
+    offset: int
+    """From the start of `file`."""
+
+    @property
+    def size_bytes(self) -> int:
+        """0 for an unknown type."""
+        _, per_block, block_bytes = GGML_TYPES.get(self.type, ("", 1, 0))
+        return -(-prod(self.shape) // per_block) * block_bytes
+
+    @property
+    def end(self) -> int:
+        return self.offset + self.size_bytes
+
+
+@dataclass(frozen=True)
 class GgufHeader:
-    """The header of a GGUF file."""
+    """The header of a GGUF file, or of all files of a split model (`read_model_header`)."""
 
     metadata: Mapping[str, Any]
     tensor_types: Mapping[str, int]
     shapes: Mapping[str, tuple[int, ...]]
     """Shape of each tensor, the slowest dimension first."""
     offsets: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Offset of each tensor's first byte in the file."""
+    """Offset of each tensor's first byte in its file."""
+    value_types: Mapping[str, tuple[GgufValueType, ...]] = field(default_factory=dict[str, tuple[GgufValueType, ...]])
+    """The type of each metadata value: `(UINT32,)`, or `(ARRAY, STRING)` for an array."""
+    files: Mapping[str, Path] = field(default_factory=dict[str, Path])
+    """The file of each tensor."""
+    header_bytes: int = 0
+    """Length of the (first) file's header, without the padding after it."""
+
+    @cached_property
+    def tensors(self) -> Mapping[str, GgufTensor]:
+        """All tensors by name, in the header's order."""
+        return {
+            name: GgufTensor(
+                name, self.tensor_types[name], shape, self.files.get(name, Path()), self.offsets.get(name, 0)
+            )
+            for name, shape in self.shapes.items()
+        }
+
+    @property
+    def architecture(self) -> str:
+        """Empty if the file names none."""
+        name = self.metadata.get("general.architecture")
+        return name if isinstance(name, str) else ""
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """The value of `ARCHITECTURE.key`, such as `block_count`."""
+        return self.metadata.get(f"{self.architecture}.{key}", default)
 
     def tensor_bytes(self) -> int:
         """Size of all tensors together. Tensors of an unknown type count as 0 bytes."""
-        kinds = {name: TENSOR_TYPES.get(number, ("", 1, 0)) for name, number in self.tensor_types.items()}
-        return sum(prod(shape) // kinds[name][1] * kinds[name][2] for name, shape in self.shapes.items())
+        return sum(tensor.size_bytes for tensor in self.tensors.values())
+
+
+def stored_gguf(directory: Path) -> tuple[Path, ...]:
+    """The GGUF files of the stored model or part in `directory`, in order. Empty for a model in another format."""
+    return tuple(sorted(path for path in directory.glob("model*.gguf") if is_gguf_weights(path.name)))
+
+
+def stored_gguf_names(count: int) -> tuple[str, ...]:
+    """The names under which a model of `count` files is stored. llama.cpp finds the further parts by this pattern."""
+    return ("model.gguf",) if count == 1 else tuple(f"model-{n:05}-of-{count:05}.gguf" for n in range(1, count + 1))
+
+
+def read_model_header(files: Sequence[Path]) -> GgufHeader:
+    """The header of a model in one or more files: the first file's metadata, and the tensors of all.
+
+    Raises:
+        CorruptModel: a file is not a whole GGUF file, or the files are not the parts of one model.
+    """
+    return joined_headers([read_header(file) for file in files], files[0].name)
+
+
+def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
+    """One header for those of a model's files. `name` is the model's name for messages.
+
+    Raises:
+        CorruptModel: the files are not all parts of one model.
+    """
+    first = headers[0]
+    whole = replace(
+        first,
+        tensor_types={key: value for header in headers for key, value in header.tensor_types.items()},
+        shapes={key: value for header in headers for key, value in header.shapes.items()},
+        offsets={key: value for header in headers for key, value in header.offsets.items()},
+        files={key: value for header in headers for key, value in header.files.items()},
+    )
+    count = first.metadata.get("split.count") or 1
+    if count != len(headers):
+        raise CorruptModel(
+            f"{name} belongs to a model of {count} files, but {len(headers)} of them were found",
+            do="fetch all parts, and keep their names",
+        )
+    found = sum(len(header.shapes) for header in headers)
+    if not found == len(whole.shapes) == first.metadata.get("split.tensors.count", found):
+        raise CorruptModel(f"the parts of {name} belong to different models", do="fetch all parts again")
+    return whole
 
 
 def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
@@ -73,36 +193,32 @@ def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
             raise CorruptModel(f"{source} is not a GGUF file of version 2 or 3", expected="a whole GGUF file")
         tensor_count, entry_count = reader.count(), reader.count()
         metadata: dict[str, Any] = {}
+        value_types: dict[str, tuple[GgufValueType, ...]] = {}
         for _ in range(entry_count):
             key = reader.text()
-            metadata[key] = reader.value(reader.number("<I"))
+            metadata[key], value_types[key] = reader.value(reader.value_type())
         types: dict[str, int] = {}
         shapes: dict[str, tuple[int, ...]] = {}
-        spans: list[tuple[str, int, int]] = []
+        offsets: dict[str, int] = {}
         for _ in range(tensor_count):
             name = reader.text()
             sizes = [reader.number("<Q", at_most=2**40) for _ in range(reader.number("<I", at_most=8))]
-            shapes[name], elements = tuple(reversed(sizes)), prod(sizes)
-            types[name] = reader.number("<I")
-            _, per_block, block_bytes = TENSOR_TYPES.get(types[name], ("", 1, 0))
-            spans.append((name, reader.number("<Q"), -(-elements // per_block) * block_bytes))
-        alignment = metadata.get("general.alignment", 32)
-        if not isinstance(alignment, int) or not 1 <= alignment <= 2**20:
-            raise CorruptModel(f"{source} has an alignment of {alignment!r}", expected="a small number")
-        data = -(-file.tell() // alignment) * alignment
-    for name, offset, length in spans:
-        if data + offset + length > size:
+            shapes[name], types[name], offsets[name] = tuple(reversed(sizes)), reader.number("<I"), reader.number("<Q")
+        header_bytes = file.tell()
+    alignment = metadata.get("general.alignment", 32)
+    if not isinstance(alignment, int) or not 1 <= alignment <= 2**20:
+        raise CorruptModel(f"{source} has an alignment of {alignment!r}", expected="a small number")
+    data = -(-header_bytes // alignment) * alignment
+    offsets = {name: data + offset for name, offset in offsets.items()}
+    header = GgufHeader(metadata, types, shapes, offsets, value_types, dict.fromkeys(shapes, source), header_bytes)
+    for tensor in header.tensors.values():
+        if tensor.end > size:
             raise CorruptModel(
-                f"{source} is cut short: tensor {name!r} ends at byte {data + offset + length} of {size}",
+                f"{source} is cut short: tensor {tensor.name!r} ends at byte {tensor.end} of {size}",
                 expected="a whole GGUF file",
                 do="fetch it again",
             )
-    return GgufHeader(metadata, types, shapes, {name: data + offset for name, offset, _ in spans})
-
-
-_SCALARS = {
-    0: "<B", 1: "<b", 2: "<H", 3: "<h", 4: "<I", 5: "<i", 6: "<f", 7: "<?", 10: "<Q", 11: "<q", 12: "<d",
-}  # fmt: skip
+    return header
 
 
 class _Reader:
@@ -129,19 +245,40 @@ class _Reader:
     def text(self) -> str:
         return self.take(self.number("<Q", at_most=_MAX_TEXT_BYTES)).decode("utf-8", errors="replace")
 
-    def value(self, kind: int, depth: int = 0) -> Any:
-        if kind == 8:
-            return self.text()
-        if kind == 9 and depth < 4:
-            item, length = self.number("<I"), self.count()
-            if item in _SCALARS:
-                code = _SCALARS[item]
-                data = self.take(length * struct.calcsize(code))
-                return list(struct.unpack(f"<{length}{code[1]}", data))
-            return [self.value(item, depth + 1) for _ in range(length)]
-        if kind not in _SCALARS:
+    def value_type(self) -> GgufValueType:
+        kind = self.number("<I")
+        if kind >= len(GgufValueType):
             raise CorruptModel(f"{self._source} has metadata of an unknown type {kind}", expected="a GGUF file")
-        return self.number(_SCALARS[kind])
+        return GgufValueType(kind)
+
+    def value(self, kind: GgufValueType, depth: int = 0) -> tuple[Any, tuple[GgufValueType, ...]]:
+        """A value, and its type as in `GgufHeader.value_types`."""
+        if kind == GgufValueType.STRING:
+            return self.text(), (kind,)
+        if kind != GgufValueType.ARRAY:
+            return self._scalars(kind, 1)[0], (kind,)
+        if depth == 4:
+            raise CorruptModel(f"{self._source} has arrays that are nested too deeply", expected="a GGUF file")
+        item, length = self.value_type(), self.count()
+        if item == GgufValueType.STRING:
+            return self._texts(length), (kind, item)
+        if item == GgufValueType.ARRAY:
+            return [self.value(item, depth + 1)[0] for _ in range(length)], (kind, item)
+        return self._scalars(item, length), (kind, item)
+
+    def _scalars(self, kind: GgufValueType, count: int) -> list[Any]:
+        code = SCALAR_FORMATS[kind]
+        return list(struct.unpack(f"<{count}{code[1]}", self.take(count * struct.calcsize(code))))
+
+    def _texts(self, count: int) -> list[str]:
+        """As `text`, but three times as fast: a vocabulary with its merges has up to a million strings."""
+        read, texts = self._file.read, list[str]()
+        for _ in range(count):
+            length = int.from_bytes(prefix := read(8), "little")
+            if len(prefix) < 8 or length > _MAX_TEXT_BYTES or len(data := read(length)) < length:
+                raise CorruptModel(f"{self._source} ends inside its header", expected="a whole GGUF file")
+            texts.append(data.decode("utf-8", "replace"))
+        return texts
 
 
 def is_gguf(path: Path) -> bool:
