@@ -1,7 +1,7 @@
 """The filters and the random choice of `engine.mlx.sampling` as lazy MLX operations, for GPUs. Pure.
 
 Each function takes several rows with the same settings, and gives what its NumPy twin gives for each of them, apart from
-rounding. The twins are in `engine.mlx.sampling_filters` and `engine.mlx.sampling`; a test compares them.
+rounding. The twins are in `engine.sampling_filters` and `engine.cpu_sampling`; a test compares them.
 """
 
 from __future__ import annotations

@@ -15,9 +15,10 @@ from mlx_lm.generate import generate_step, generation_stream, wired_limit
 from mlx_lm.models.cache import make_prompt_cache
 from mlx_lm.utils import load_model
 
+from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.platform import Platform
-from meshinfer.engine.mlx.sampling import _BLOCK, SampleInput, sample_tokens  # pyright: ignore[reportPrivateUsage]
+from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
 from meshinfer.wire.records import Sampling
 
 _MARGINS = (0.0, *(2.0**power for power in range(-8, 6)))
@@ -64,7 +65,7 @@ def token_margins(model: nn.Module, prompt: list[int], tokens: list[int], seed: 
 def _margin(logits: mx.array, token: int, given: SampleInput) -> float:
     # The sampler chooses a block, then a token in it. Either choice can be a near tie.
     ids = mx.arange(logits.size)
-    favoured = (ids // _BLOCK == token // _BLOCK).astype(mx.float32) + (ids == token)
+    favoured = (ids // BLOCK == token // BLOCK).astype(mx.float32) + (ids == token)
     winning = (
         each for each in _MARGINS if sample_tokens((logits + each * favoured)[None], [given])[0].token_id == token
     )

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from mlx_lm.sample_utils import apply_min_p, apply_top_k, apply_top_p
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.cpu_sampling import token_seed, uniform_noise
 from meshinfer.engine.mlx.sampling import SampleInput, needs_history, sample_tokens
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
@@ -236,3 +237,10 @@ def test_half_precision_logits_are_accepted() -> None:
             mx.array([[1.0, 2.0, 0.5]]).astype(dtype), [SampleInput(Sampling(seed=1, top_logprobs=1), 0)]
         )
         assert drawn.top_logprobs[0] == pytest.approx((1, 2 - math.log(math.e + math.e**2 + math.e**0.5)), abs=1e-5)
+
+
+@pytest.mark.parametrize("count", [1, 2, 257, 448, 1281])
+def test_numpy_has_the_random_numbers_of_mlx(count: int) -> None:
+    for key in (0, 2**64 - 1, token_seed(7, count)):
+        theirs = mx.random.uniform(shape=(count,), key=mx.random.key(key))
+        assert uniform_noise(key, count).tolist() == theirs.tolist()

@@ -1,0 +1,211 @@
+"""Samples tokens from logits, independently for each row, in NumPy. Pure.
+
+The token of a session at index i depends only on its logits, its `Sampling`, the tokens before it, and i. It does not
+depend on the other rows of the batch or on the state of a random generator. So a session that is resumed on other nodes
+continues with the same tokens. Random numbers come from a counter-based generator with a key made from (seed, i),
+and are the same on every device and engine.
+
+The order is that of most servers: logit bias, penalties and DRY; then temperature, top-n-sigma, top-k, typical, top-p,
+min-p, XTC (`sampling_filters`) and a random choice, or the likeliest token if the temperature is 0. The repetition penalty
+and DRY count prompt and answer, presence and frequency penalties only the answer. Log-probabilities are those after bias
+and penalties and before the temperature.
+If the answer has to match a grammar, only the allowed tokens take part in the choice;
+log-probabilities stay those of all tokens.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Sequence
+
+import numpy as np
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.engine.interface import Array, Sample, SampleInput, needs_history
+from meshinfer.engine.sampling_filters import Row, latest, token_flags, weigh, with_dry_penalty
+from meshinfer.wire.records import LOWEST_LOGPROB
+
+BLOCK = 256
+"""A random token is chosen in two steps: first a block of 256 neighbours, then one of its tokens. This is near the
+square root of most vocabulary sizes, which needs the fewest random numbers."""
+_THREEFRY_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
+_THREEFRY_PARITY = 0x1BD11BDA
+
+
+class NumpySampler:
+    """`sample_rows` as an `engine.interface.Sampler`."""
+
+    waits_for_device = False
+
+    def sample(
+        self,
+        logits: Array,
+        inputs: Sequence[SampleInput],
+        vocab_size: int,
+        meanwhile: Callable[[Array], None] | None = None,
+    ) -> list[Sample]:
+        del meanwhile
+        return sample_rows(np.asarray(logits, np.float32), inputs, vocab_size)
+
+
+def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
+    """Sample one token for each row of `logits` [rows, vocabulary], which stay unchanged.
+
+    Columns from `vocab_size` on (padding of an LM head) are never sampled.
+
+    Raises:
+        BadInput: the number of rows does not match, or a bias or `seen` contains an id outside the vocabulary.
+        MeshinferError: the logits contain NaN or infinity.
+    """
+    size = checked_size(logits.shape, inputs, vocab_size)
+    rows = [_penalised(each, logits[index, :size]) for index, each in enumerate(inputs)]
+    likeliest = [int(row.argmax()) for row in rows]  # of a NaN, if there is one
+    # With a NaN or an infinity (float16 overflow), the result would be an arbitrary token.
+    if broken := [index for index, token in enumerate(likeliest) if not np.isfinite(rows[index][token])]:
+        raise not_numbers(broken)
+    return [
+        Sample(token) if each.is_plain else _sample(each, row)
+        for each, row, token in zip(inputs, rows, likeliest, strict=True)
+    ]
+
+
+def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
+    """Check that all ids are in the vocabulary.
+
+    Raises:
+        BadInput: an id is not. The error names the first one.
+    """
+    for index in ids:
+        if not 0 <= index < vocab_size:
+            raise BadInput(f"{what} holds the token id {index}", expected=f"0 to {vocab_size - 1}")
+
+
+def checked_size(shape: Sequence[int], inputs: Sequence[SampleInput], vocab_size: int | None) -> int:
+    """The number of columns that can be sampled. Raises as `sample_rows` does."""
+    if len(shape) != 2 or shape[0] != len(inputs) or not inputs:
+        raise BadInput(f"logits of shape {tuple(shape)}", expected=f"[{len(inputs)}, vocabulary], at least one row")
+    size = min(vocab_size or shape[1], shape[1])
+    for each in inputs:
+        check_ids((token for token, _ in each.sampling.logit_bias), size, "logit_bias")
+        if needs_history(each.sampling):
+            check_ids(each.seen, size, "the tokens so far")
+    return size
+
+
+def not_numbers(rows: Sequence[int]) -> MeshinferError:
+    return MeshinferError(
+        f"the logits of rows {rows} are not numbers",
+        expected="finite ones",
+        do="report the model: its weights or its float type overflow",
+    )
+
+
+# --- random numbers -------------------------------------------------------------------------------
+
+
+def token_seed(seed: int, index: int) -> int:
+    """The 64-bit key for one token's random numbers. A hash, so that neighbouring seeds and indices give unrelated keys."""
+    content = seed.to_bytes(16, "little") + index.to_bytes(8, "little")
+    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "little")
+
+
+def noise_count(size: int) -> int:
+    """A token takes one random number for each block of the vocabulary, then one for each token of a block."""
+    return _blocks(size) + BLOCK
+
+
+def _blocks(size: int) -> int:
+    return -(-size // BLOCK)
+
+
+def uniform_noise(key: int, count: int) -> Row:
+    """The numbers of `mx.random.uniform` for this key (Threefry-2x32, 20 rounds), which NumPy has no generator for.
+
+    GPUs sample with MLX's generator, and a failover may replace one with another engine.
+    """
+    half = (count + 1) // 2
+    counters = np.arange(2 * half, dtype=np.uint32)
+    counters[count:] = 0
+    high, low = divmod(key, 2**32)
+    keys = (high, low, high ^ low ^ _THREEFRY_PARITY)
+    one, two = counters[:half], counters[half:]
+    one += np.uint32(high)
+    two += np.uint32(low)
+    for group in range(5):
+        for bits in _THREEFRY_ROTATIONS[group % 2]:
+            one += two
+            np.bitwise_xor(two << bits | two >> 32 - bits, one, out=two)
+        one += np.uint32(keys[(group + 1) % 3])
+        two += np.uint32((keys[(group + 2) % 3] + group + 1) % 2**32)
+    return np.minimum(counters[:count].astype(np.float32) / np.float32(2**32), np.float32(1 - 2**-24))
+
+
+# --- one row --------------------------------------------------------------------------------------
+
+
+def _penalised(given: SampleInput, row: Row) -> Row:
+    """The logits after bias and penalties."""
+    settings = given.sampling
+    if not (settings.logit_bias or needs_history(settings)):
+        return row
+    row = row.copy()
+    for token, bias in dict(settings.logit_bias).items():
+        row[token] += np.float32(bias)
+    if settings.repetition_penalty not in (0, 1):
+        seen = np.asarray(latest(given.seen, settings.penalty_last_n), np.intp)
+        penalty = np.float32(settings.repetition_penalty)
+        with np.errstate(over="ignore", divide="ignore", invalid="ignore"):  # the caller reports what is not finite
+            row[seen] = np.where(row[seen] < 0, row[seen] * penalty, row[seen] / penalty)
+    if settings.presence_penalty or settings.frequency_penalty:
+        answer = np.asarray(latest(given.seen[given.prompt_tokens :], settings.penalty_last_n), np.intp)
+        row[answer] -= np.float32(settings.presence_penalty)
+        np.subtract.at(row, answer, np.float32(settings.frequency_penalty))
+    return row
+
+
+def _sample(given: SampleInput, row: Row) -> Sample:
+    row = with_dry_penalty(given.sampling, given.seen, row)
+    return _with_logprobs(given, _pick(given, _candidates(given, row)), row)
+
+
+def _candidates(given: SampleInput, row: Row) -> Row:
+    """The logits, with minus infinity for tokens that may not come here."""
+    if given.allowed is not None:
+        row = np.where(token_flags(given.allowed, len(row)), row, np.float32(-np.inf))
+    if given.index < given.sampling.min_tokens:
+        going_on = row.copy()
+        going_on[[token for token in given.stop_token_ids if token < len(row)]] = -np.inf
+        if np.isfinite(going_on.max()):  # a complete grammar allows only stop tokens
+            return going_on
+    return row
+
+
+def _pick(given: SampleInput, row: Row) -> int:
+    if given.is_greedy and not given.may_exclude_likeliest:
+        return int(row.argmax())
+    weights = np.zeros((_blocks(len(row)), BLOCK), np.float32)
+    weigh(given.sampling, given.index, row, weights.reshape(-1)[: len(row)])
+    if given.is_greedy:
+        return int(weights.argmax())
+    # Of values w/e with exponential random numbers e, each is the largest with a probability proportional to its w.
+    # Unlike the inverse of the cumulative distribution, this gives the same token on devices whose logits differ in the
+    # last bits.
+    noise = uniform_noise(token_seed(given.sampling.seed, given.index), noise_count(len(row)))
+    exponential = -np.log(np.maximum(noise, np.finfo(np.float32).tiny))
+    block = int((weights.sum(axis=1) / exponential[:-BLOCK]).argmax())
+    return block * BLOCK + int((weights[block] / exponential[-BLOCK:]).argmax())
+
+
+def _with_logprobs(given: SampleInput, token: int, row: Row) -> Sample:
+    if not given.wants_logprobs:
+        return Sample(token)
+    highest = row.max()
+    total = highest + np.log(np.exp(row - highest).sum())
+
+    def logprob(index: int) -> float:
+        return max(float(row[index] - total), LOWEST_LOGPROB)
+
+    count = min(given.sampling.top_logprobs, len(row))
+    likeliest: list[int] = np.argpartition(row, -count)[-count:].tolist() if count else []
+    top = sorted(((index, logprob(index)) for index in likeliest), key=lambda entry: (-entry[1], entry[0]))
+    return Sample(token, logprob(token), tuple(top))
