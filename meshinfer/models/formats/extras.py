@@ -1,6 +1,6 @@
 """Which models need an optional extra of meshinfer, and whether this node has it.
 
-The only such extra is `vlm`: mlx-vlm, for model types that mlx-lm lacks (`engine.mlx.vlm`).
+`vlm` is mlx-vlm, for model types that mlx-lm lacks (`engine.mlx.vlm`). `llama` is llama.cpp, the second engine (`engine.llama`).
 """
 
 from __future__ import annotations
@@ -10,6 +10,10 @@ from importlib import metadata
 from typing import Any
 
 from meshinfer.base.errors import BadInput, MissingExtra
+
+LLAMA = "llama"
+LLAMA_PACKAGE, LLAMA_VERSION = "llama-cpp-python", "0.3.38"
+"""As in pyproject.toml. Splits are tested with this version's graphs, so no other counts as installed."""
 
 VLM = "vlm"
 VLM_PACKAGE, VLM_VERSION = "mlx-vlm", "0.8.6"
@@ -46,10 +50,21 @@ def needed_extra(config: Mapping[str, Any]) -> str:
 
 def installed_extras() -> tuple[str, ...]:
     """The extras of this environment. Reads the disk, so an installation counts at once."""
+    pinned = {LLAMA: (LLAMA_PACKAGE, LLAMA_VERSION), VLM: (VLM_PACKAGE, VLM_VERSION)}
+    return tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
+
+
+def _version(package: str) -> str:
+    """Without a local label, such as that of a GPU build. Empty if it is not installed."""
     try:
-        return (VLM,) if metadata.version(VLM_PACKAGE) == VLM_VERSION else ()
+        return (metadata.version(package) or "").partition("+")[0]
     except metadata.PackageNotFoundError:
-        return ()
+        return ""
+
+
+def install_command(extra: str) -> str:
+    """The command with which a user installs `extra`."""
+    return "meshinfer engine install" if extra == LLAMA else f"meshinfer extras install {extra}"
 
 
 def check_extra(config: Mapping[str, Any], where: str) -> None:
@@ -76,7 +91,7 @@ def require_extra(extra: str, model: str) -> None:
     if extra and extra not in installed_extras():
         raise MissingExtra(
             f"{model} needs the extra {extra}, which is not installed on this node",
-            do=f"run `meshinfer extras install {extra}`",
+            do=f"run `{install_command(extra)}`",
         )
 
 
