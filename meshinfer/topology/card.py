@@ -14,10 +14,11 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed as KindSpeed  # noqa: PLC0414 - a public name of this module
 
 Count = Annotated[int, between(0, 2**63 - 1)]
 LAST_EPOCH = 2**32 - 1
@@ -70,6 +71,8 @@ class SeatReport:
     """Highest resident set size of the runner process, as counted by the kernel."""
     micro_batches: Count = 0
     """On the first stage: micro-batches over which its running sessions are spread."""
+    pool_bytes: PoolBytes = ()
+    """Promised in the node's further pools. `promised_bytes` is that in its main pool."""
 
     @property
     def loads(self) -> bool:
@@ -153,15 +156,6 @@ class TransferReport:
 
 
 @dataclass(frozen=True, slots=True)
-class KindSpeed:
-    """Measured speed of the node with weights of one format."""
-
-    kind: ShortText
-    """Format of the weights, as in `ModelCard.weight_kind`: `float32`, `bfloat16`, `q4g32`, `q8g64`, …"""
-    speed: NodeSpeed
-
-
-@dataclass(frozen=True, slots=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
 
@@ -241,6 +235,12 @@ class NodeCard:
     """Its runners store KV caches in the format that a placement names."""
     uses_mtp: bool = field(default=False, kw_only=True)
     """Placements with it may use multi-token prediction heads. False for earlier releases, and with the setting `mtp` off."""
+    devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
+    """Those that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
+    pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
+    """Memory besides that of `memory_usable_bytes` (`topology.devices`). What is promised there is in `seats`."""
+    disk_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
 
     def kv_format_for(self, wanted: KvFormat) -> KvFormat:
         """The format in which it stores the KV cache of a placement that names `wanted`."""
@@ -310,7 +310,27 @@ class NodeCard:
     def memory_free_bytes(self) -> int:
         return max(0, self.memory_usable_bytes - self.memory_promised_bytes)
 
+    def device(self, device_id: str) -> Device | None:
+        return next((each for each in self.devices if each.device_id == device_id), None)
+
+    def usable_bytes(self, pool: str) -> int:
+        """Memory that all runners together may use in a pool. 0 if the node has no such pool."""
+        if pool == MAIN_POOL:
+            return self.memory_usable_bytes
+        return next((each.usable_bytes for each in self.pools if each.pool == pool), 0)
+
+    def free_bytes(self, pool: str) -> int:
+        """Memory of a pool that is not promised."""
+        if pool == MAIN_POOL:
+            return self.memory_free_bytes
+        promised = sum(size for seat in self.seats for each, size in seat.pool_bytes if each == pool)
+        return max(0, self.usable_bytes(pool) - promised)
+
     def with_freed(self, instance_id: str) -> NodeCard:
-        """The card with the memory of an instance's seats counted as free."""
-        freed = sum(seat.promised_bytes for seat in self.seats if seat.instance_id == instance_id)
-        return replace(self, memory_promised_bytes=max(0, self.memory_promised_bytes - freed)) if freed else self
+        """The card with the memory of an instance's seats counted as free, in all pools."""
+        own = [seat for seat in self.seats if seat.instance_id == instance_id]
+        freed = sum(seat.promised_bytes for seat in own)
+        card = replace(self, memory_promised_bytes=max(0, self.memory_promised_bytes - freed)) if freed else self
+        if not any(seat.pool_bytes for seat in own):
+            return card
+        return replace(card, seats=tuple(replace(seat, pool_bytes=()) if seat in own else seat for seat in self.seats))

@@ -145,6 +145,15 @@ class NodeSpeed:
         }
 
 
+@dataclass(frozen=True, slots=True)
+class KindSpeed:
+    """Measured speed of the node with weights of one format."""
+
+    kind: Annotated[str, sized(0, 128)]
+    """Format of the weights, as in `ModelCard.weight_kind`: `float32`, `bfloat16`, `q4g32`, `q8g64`, …"""
+    speed: NodeSpeed
+
+
 FASTEST_DEVICE = (5e13, 5e16)
 """Bytes and FLOP per second that no accelerator reaches: five times those of the fastest data-centre GPUs."""
 FASTEST_CORE = (1e11, 1e12)
