@@ -13,6 +13,7 @@ from typing import Any
 
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import Device
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
 from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import NodeSpeed
@@ -140,6 +141,7 @@ class Topology:
                         () if card.engines == (DEFAULT_ENGINE,) else (card.engines,)
                     ),  # earlier releases agree on the rest
                     *card.extras,
+                    *_device_facts(card),
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )
@@ -199,4 +201,30 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "pinned": list(card.pinned),
         "main_node_id": card.main_node_id or None,
         "extras": list(card.extras),
+        "engines": list(card.engines),
+        "devices": [_device_to_json(card, device) for device in card.devices],
+        "disk_read_gb": round(card.disk_bytes_per_second / 1e9, 3) or None,
     }
+
+
+def _device_to_json(card: NodeCard, device: Device) -> dict[str, Any]:
+    usable = min(card.usable_bytes(device.pool), device.memory_bytes)
+    return {
+        "id": device.device_id,
+        "name": device.name,
+        "backend": device.backend,
+        "shares_ram": device.shares_ram,
+        "memory_bytes": usable,
+        "memory_total_bytes": device.memory_bytes,
+        "memory_free_bytes": min(usable, card.free_bytes(device.pool)),
+        "speeds": {measured.kind: measured.speed.to_json() for measured in device.speeds},
+    }
+
+
+def _device_facts(card: NodeCard) -> list[object]:
+    """What a plan depends on for llama.cpp. Nothing on a node without it."""
+    facts: list[object] = [(each.pool, each.usable_bytes, card.free_bytes(each.pool)) for each in card.pools]
+    for device in card.devices:
+        speeds = tuple((each.kind, *_quantised(each.speed)) for each in device.speeds)
+        facts.append((device.device_id, device.pool, device.memory_bytes, speeds))
+    return [*facts, quantise(card.disk_bytes_per_second)] if facts else []
