@@ -8,6 +8,7 @@ on. Its other files are small, and derived from the header.
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -53,6 +54,7 @@ BLOCK_SIZES = {kind_of(number): (weights, size) for number, (_, weights, size) i
 _MAX_COUNT = 2**24
 """Limit for the entries of a metadata array: four times the merges of the largest vocabulary."""
 _MAX_TEXT_BYTES = 2**24
+_CHUNK_BYTES = 256 * 1024
 
 
 class GgufValueType(IntEnum):
@@ -143,13 +145,13 @@ def stored_gguf_names(count: int) -> tuple[str, ...]:
     return ("model.gguf",) if count == 1 else tuple(f"model-{n:05}-of-{count:05}.gguf" for n in range(1, count + 1))
 
 
-def read_model_header(files: Sequence[Path]) -> GgufHeader:
+def read_model_header(files: Sequence[Path], *, vocabulary: bool = True) -> GgufHeader:
     """The header of a model in one or more files: the first file's metadata, and the tensors of all.
 
     Raises:
         CorruptModel: a file is not a whole GGUF file, or the files are not the parts of one model.
     """
-    return joined_headers([read_header(file) for file in files], files[0].name)
+    return joined_headers([read_header(file, vocabulary=vocabulary) for file in files], files[0].name)
 
 
 def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
@@ -178,10 +180,11 @@ def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
     return whole
 
 
-def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
+def read_header(source: Path, size_bytes: int | None = None, *, vocabulary: bool = True) -> GgufHeader:
     """Read the header of a GGUF file and check that all tensors are inside the file.
 
-    `size_bytes` is the size of the whole file, if `source` is only a prefix of it.
+    `size_bytes` is the size of the whole file, if `source` is only a prefix of it. Without `vocabulary`, the tokenizer's
+    arrays are left out of the metadata, which saves half of the time and up to 100 MB.
 
     Raises:
         CorruptModel: not a GGUF file, or a truncated one.
@@ -195,8 +198,11 @@ def read_header(source: Path, size_bytes: int | None = None) -> GgufHeader:
         metadata: dict[str, Any] = {}
         value_types: dict[str, tuple[GgufValueType, ...]] = {}
         for _ in range(entry_count):
-            key = reader.text()
-            metadata[key], value_types[key] = reader.value(reader.value_type())
+            key, kind = reader.text(), reader.value_type()
+            if not vocabulary and kind == GgufValueType.ARRAY and key.startswith("tokenizer."):
+                reader.skip_array()
+            else:
+                metadata[key], value_types[key] = reader.value(kind)
         types: dict[str, int] = {}
         shapes: dict[str, tuple[int, ...]] = {}
         offsets: dict[str, int] = {}
@@ -266,6 +272,22 @@ class _Reader:
             return [self.value(item, depth + 1)[0] for _ in range(length)], (kind, item)
         return self._scalars(item, length), (kind, item)
 
+    def skip_array(self) -> None:
+        begin = self._file.tell()
+        item, count = self.value_type(), self.count()
+        if item != GgufValueType.STRING:
+            self._file.seek(begin)
+            self.value(GgufValueType.ARRAY)
+            return
+        length_at = struct.Struct("<Q").unpack_from
+        while count:
+            chunk, position = self.take(8) + self._file.read(_CHUNK_BYTES), 0
+            last = len(chunk) - 8
+            while count and position <= last:
+                position += 8 + length_at(chunk, position)[0]
+                count -= 1
+            self._file.seek(min(position - len(chunk), self._size), os.SEEK_CUR)
+
     def _scalars(self, kind: GgufValueType, count: int) -> list[Any]:
         code = SCALAR_FORMATS[kind]
         return list(struct.unpack(f"<{count}{code[1]}", self.take(count * struct.calcsize(code))))
@@ -277,7 +299,7 @@ class _Reader:
             length = int.from_bytes(prefix := read(8), "little")
             if len(prefix) < 8 or length > _MAX_TEXT_BYTES or len(data := read(length)) < length:
                 raise CorruptModel(f"{self._source} ends inside its header", expected="a whole GGUF file")
-            texts.append(data.decode("utf-8", "replace"))
+            texts.append(data.decode("utf-8", "surrogateescape"))  # tokens that are not UTF-8 must stay distinct
         return texts
 
 
@@ -297,7 +319,8 @@ def gguf_models_in(directory: Path) -> list[Path]:
     first: dict[str, Path] = {}
     for path in sorted(directory.iterdir()):
         name = path.name.casefold()
-        if "mmproj" not in name and not name.endswith((".part", ".partial", ".incomplete")) and is_gguf(path):
+        is_other = "mmproj" in name or name == "tokenizer.gguf" or name.endswith((".part", ".partial", ".incomplete"))
+        if not is_other and is_gguf(path):
             first.setdefault(name_of_whole(path), path)
     return list(first.values())
 
