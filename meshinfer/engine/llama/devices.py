@@ -1,0 +1,140 @@
+"""Finds llama.cpp's devices, and turns a seat's `Offload` into the parameters with which it loads a model.
+
+llama.cpp counts the LM head as one more layer after the last. It puts the last `n_gpu_layers` on the GPUs, and divides them in the
+proportions of `tensor_split`. Tensors whose names match a pattern of `tensor_buft_overrides` stay on the CPU.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from functools import cache
+from typing import Any
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.llama.library import failure, ggml_function, lc, start_backends
+from meshinfer.system.gpu_backends import BACKEND_VARIABLE
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import Offload
+from meshinfer.wire.found_devices import FoundDevice
+
+_CPU, _GPU, _INTEGRATED_GPU = 0, 1, 2
+"""Of `ggml_backend_dev_type`. The other types only assist one of these."""
+_LOAD_MODE_MMAP = 1
+_EXPERTS = r"\.ffn_\w+_(ch)?exps"
+"""The routed experts' matrices and biases. Shared experts and the router are used by every token, and stay with their layer."""
+
+
+class _Properties(ctypes.Structure):
+    """`ggml_backend_dev_props`."""
+
+    _fields_ = (
+        ("name", ctypes.c_char_p),
+        ("description", ctypes.c_char_p),
+        ("memory_free", ctypes.c_size_t),
+        ("memory_total", ctypes.c_size_t),
+        ("type", ctypes.c_int),
+        ("bus_id", ctypes.c_char_p),
+        ("capabilities", ctypes.c_bool * 32),
+    )
+
+
+class _Override(ctypes.Structure):
+    """`llama_model_tensor_buft_override`."""
+
+    _fields_ = (("pattern", ctypes.c_char_p), ("buffer_type", ctypes.c_void_p))
+
+
+@cache
+def _handles() -> dict[str, int]:
+    """llama.cpp's devices by id, in its order."""
+    start_backends()
+    # llama.cpp reads this variable only if it was built without any backend.
+    path = os.environ.get(BACKEND_VARIABLE)
+    if path and not ggml_function("ggml_backend_load", ctypes.c_void_p, ctypes.c_char_p)(os.fsencode(path)):
+        raise failure(f"the backend in {BACKEND_VARIABLE} cannot be loaded", do="unset that variable")
+    device_at = ggml_function("ggml_backend_dev_get", ctypes.c_void_p, ctypes.c_size_t)
+    name_of = ggml_function("ggml_backend_dev_name", ctypes.c_char_p, ctypes.c_void_p)
+    handles = map(device_at, range(ggml_function("ggml_backend_dev_count", ctypes.c_size_t)()))
+    return {_text(name_of(handle)): handle for handle in handles}
+
+
+def find_devices() -> tuple[FoundDevice, ...]:
+    """The CPU and the GPUs, with the memory that is free now. This starts their drivers."""
+    read = ggml_function("ggml_backend_dev_get_props", None, ctypes.c_void_p, ctypes.POINTER(_Properties))
+    backend_of = ggml_function("ggml_backend_dev_backend_reg", ctypes.c_void_p, ctypes.c_void_p)
+    name_of = ggml_function("ggml_backend_reg_name", ctypes.c_char_p, ctypes.c_void_p)
+    found: list[FoundDevice] = []
+    for device_id, handle in _handles().items():
+        its = _Properties()
+        read(handle, ctypes.byref(its))
+        backend = _text(name_of(backend_of(handle)))
+        if its.type in (_CPU, _GPU, _INTEGRATED_GPU):
+            found.append(
+                FoundDevice(
+                    CPU_DEVICE if its.type == _CPU else device_id,
+                    _text(its.description)[:128],
+                    "Metal" if backend == "MTL" else backend[:32],
+                    its.memory_total,
+                    min(its.memory_free, its.memory_total),
+                    is_integrated=its.type == _INTEGRATED_GPU or backend == "MTL",
+                    bus_id=_text(its.bus_id)[:32],
+                )
+            )
+    return tuple(found)
+
+
+def _text(value: bytes | None) -> str:
+    return (value or b"").decode(errors="replace").strip()
+
+
+def gpu_layer_counts(offload: Offload, layers: int, before: int = 0, after: int = 0) -> list[int]:
+    """How many of llama.cpp's layers each GPU gets. Further blocks go with the seat's nearest layer, as does the LM head."""
+    counts = [each.layers for each in offload.gpus]
+    if counts:
+        counts[0] += before if offload.gpu_layers == layers else 0
+        counts[-1] += after + 1
+    return counts
+
+
+def cpu_experts_pattern(offload: Offload, before: int = 0) -> str:
+    """A regular expression for the names of the experts that the CPU computes. Empty if there are none."""
+    layers = max(offload.cpu_expert_layers, offload.disk_expert_layers)
+    return rf"^blk\.({'|'.join(map(str, range(before + layers)))}){_EXPERTS}" if layers else ""
+
+
+def model_parameters(offload: Offload, layers: int, before: int = 0, after: int = 0) -> Any:
+    """The `llama_model_params` for a seat. They must outlive the model, which keeps pointers to their arrays.
+
+    Args:
+        offload: where the seat has its layers.
+        layers: their number.
+        before: further blocks in front of them in the file that llama.cpp loads.
+        after: those behind them.
+
+    Raises:
+        MeshinferError: one of the GPUs is not there.
+    """
+    parameters = lc.llama_model_default_params()
+    counts = gpu_layer_counts(offload, layers, before, after)
+    # An empty list too, because without one llama.cpp takes all GPUs.
+    gpus = (ctypes.c_void_p * (len(counts) + 1))(*(_gpu(each.device_id) for each in offload.gpus))
+    split = (ctypes.c_float * lc.llama_max_devices())(*counts)
+    overrides = (_Override * 2)()
+    if counts and (pattern := cpu_experts_pattern(offload, before)):
+        overrides[0] = _Override(pattern.encode(), ggml_function("ggml_backend_cpu_buffer_type", ctypes.c_void_p)())
+        parameters.tensor_buft_overrides = ctypes.addressof(overrides)
+    parameters.devices, parameters.tensor_split, parameters.n_gpu_layers = ctypes.addressof(gpus), split, sum(counts)
+    if offload.disk_expert_layers:
+        # Repacking copies weights into RAM. llama.cpp cannot turn it off for single tensors.
+        parameters.load_mode, parameters.use_extra_bufts = _LOAD_MODE_MMAP, False
+    parameters.arrays = gpus, split, overrides
+    return parameters
+
+
+def _gpu(device_id: str) -> int:
+    if device_id == CPU_DEVICE or device_id not in _handles():
+        raise MeshinferError(
+            f"llama.cpp finds no GPU {device_id} on this node", do="check its driver, then restart meshinfer"
+        )
+    return _handles()[device_id]
