@@ -10,8 +10,8 @@ from huggingface_hub import constants
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.engine.mlx.gguf.architectures import ARCHITECTURES
 from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer_testing.hub_server import PAGE, HubServer, OnlyHeader, Reply, hub_server
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.models.hub_kit import forget_hub_settings, use_hub

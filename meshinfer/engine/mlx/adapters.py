@@ -20,8 +20,9 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.gguf.blocks import to_float32
-from meshinfer.engine.mlx.gguf.layers import BLOCKS, BlockLayer, BlockLinear
+from meshinfer.engine.mlx.gguf.layers import BlockLayer, BlockLinear
 from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER, AdapterSettings
+from meshinfer.models.formats.gguf_mlx import BLOCKS
 
 _ROLES = {
     "lora_a": "a", "lora_A.weight": "a", "lora_embedding_A": "a",

@@ -34,7 +34,7 @@ from mlx_lm.models.switch_layers import QuantizedSwitchLinear, SwitchLinear
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import KIB
-from meshinfer.engine.mlx.gguf.layers import BLOCKS, BlockLayer
+from meshinfer.engine.mlx.gguf.layers import BlockLayer
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.kv_format import knows_formats
 from meshinfer.engine.mlx.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
@@ -51,6 +51,7 @@ from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.gguf_mlx import BLOCKS
 from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse

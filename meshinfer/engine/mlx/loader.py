@@ -35,7 +35,7 @@ from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPriva
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
-from meshinfer.engine.mlx.gguf.layers import BLOCKS, convert_blocks, use_blocks, without_unused
+from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without_unused
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.headers import checked_weights, directory_with
 from meshinfer.engine.mlx.memory import reporting_out_of_memory, wire_weights
@@ -54,6 +54,7 @@ from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
+from meshinfer.models.formats.gguf_mlx import BLOCKS
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config

@@ -14,26 +14,21 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
 
 import mlx.core as mx
 
-from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.engine.mlx.gguf.architectures import ARCHITECTURES, Architecture, architecture_of, integer
-from meshinfer.engine.mlx.gguf.tensors import ROPE_FACTORS, GgufTensors
+from meshinfer.base.errors import BadInput
+from meshinfer.engine.mlx.gguf.tensors import GgufTensors
 from meshinfer.engine.mlx.gguf.tokenizer import CONTROL_TOKEN, tokenizer_of
-from meshinfer.models.formats.gguf import TENSOR_TYPES, GgufHeader, gguf_parts, read_header
+from meshinfer.models.formats.gguf import gguf_parts, joined_headers, read_header
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, BLOCKS, ROPE_FACTORS, architecture_of, integer, mlx_config
 from meshinfer.system.files import sync
 
 SUPPORTED_ARCHITECTURES = tuple(ARCHITECTURES)
 """By GGUF's names."""
-
-_OTHER_TYPES = {
-    9: "Q8_1", 15: "Q8_K", 16: "IQ2_XXS", 17: "IQ2_XS", 18: "IQ3_XXS", 19: "IQ1_S",
-    21: "IQ3_S", 22: "IQ2_S", 28: "F64", 29: "IQ1_M", 34: "TQ1_0", 35: "TQ2_0",
-}  # fmt: skip
 
 _LLAMA_3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The same for all models since Llama 3.1. GGUF files contain the factors that follow from it, one per frequency."""
@@ -68,22 +63,14 @@ def convert_gguf(
     """
     parts = gguf_parts(source)
     headers = [read_header(part) for part in parts]
-    # The first part has the metadata of the whole model, and sometimes no tensors.
-    header = GgufHeader(
-        headers[0].metadata,
-        {name: kind for own in headers for name, kind in own.tensor_types.items()},
-        {name: shape for own in headers for name, shape in own.shapes.items()},
-    )
-    if (count := header.metadata.get("split.count", 1)) not in (0, len(parts)):
-        raise CorruptModel(
-            f"{source} is one of {count} parts",
-            expected="all parts in one directory, with the names that they were split into (…-00001-of-00002.gguf)",
-            do="fetch the other parts, or undo the renaming",
-        )
-    architecture = _checked_architecture(source, header)
+    header = joined_headers(headers, source.name)
+    config = mlx_config(header)
+    architecture = architecture_of(header.metadata)
+    assert architecture is not None
     tokenizer = tokenizer_of(header.metadata)
     tensors = GgufTensors(parts, headers, architecture, keep_blocks)
-    config = _config(architecture, header.metadata, tensors.converted.keys()) | tensors.settings()
+    del config[BLOCKS]
+    config |= tensors.settings()
     file = target / "model.safetensors"
     if not only_headers and (factors := tensors.rope_factors()) is not None:
         config["rope_scaling"] = _rope_scaling(factors, config["rope_theta"], config["head_dim"])
@@ -104,74 +91,7 @@ def convert_gguf(
     sync(target)
 
 
-def _checked_architecture(source: Path, header: GgufHeader) -> Architecture:
-    architecture = architecture_of(header.metadata)
-    if architecture is None:
-        raise BadInput(
-            f"{source.name} is of the architecture {str(header.metadata.get('general.architecture'))[:80]!r}",
-            expected=f"one of {', '.join(SUPPORTED_ARCHITECTURES)}",
-            do="take the model as an mlx-lm or Hugging Face directory instead",
-        )
-    for name, kind in header.tensor_types.items():
-        if kind not in TENSOR_TYPES:
-            raise BadInput(
-                f"{source.name} holds {name!r} as {_OTHER_TYPES.get(kind, f'type {kind}')}",
-                expected=f"only {', '.join(name for name, _, _ in TENSOR_TYPES.values())}",
-                do="take a file with one of these quantisations",
-            )
-        if name != ROPE_FACTORS:
-            architecture.tensor_name(name)
-    return architecture
-
-
 # --- the config -----------------------------------------------------------------------------------
-
-
-def _config(architecture: Architecture, metadata: Mapping[str, Any], tensors: Collection[str]) -> dict[str, Any]:
-    kind = metadata["general.architecture"]
-    heads = integer(metadata, f"{kind}.attention.head_count")
-    hidden = integer(metadata, f"{kind}.embedding_length")
-    return {
-        "architectures": [architecture.class_name],
-        "model_type": architecture.model_type,
-        "hidden_size": hidden,
-        "num_hidden_layers": integer(metadata, f"{kind}.block_count"),
-        "intermediate_size": integer(metadata, f"{kind}.feed_forward_length"),
-        "num_attention_heads": heads,
-        "num_key_value_heads": integer(metadata, f"{kind}.attention.head_count_kv", heads),
-        "head_dim": integer(
-            metadata, f"{kind}.attention.key_length", metadata.get(f"{kind}.rope.dimension_count", hidden // heads)
-        ),
-        # The file contains a float32: 9.999999747e-06 stands for 1e-5.
-        "rms_norm_eps": round(float(metadata.get(f"{kind}.attention.layer_norm_rms_epsilon", 1e-5)), 10),
-        "rope_theta": float(metadata.get(f"{kind}.rope.freq_base", 10000.0)),
-        "vocab_size": len(metadata["tokenizer.ggml.tokens"]),
-        "max_position_embeddings": integer(metadata, f"{kind}.context_length"),
-        "tie_word_embeddings": "lm_head.weight" not in tensors,
-        "hidden_act": "silu",
-        "attention_bias": "model.layers.0.self_attn.q_proj.bias" in tensors,
-        "mlp_bias": False,
-        "rope_scaling": _rope_settings(architecture, metadata, kind),
-        "torch_dtype": "float32",
-        "bos_token_id": metadata.get("tokenizer.ggml.bos_token_id"),
-        "eos_token_id": metadata.get("tokenizer.ggml.eos_token_id"),
-        **architecture.settings(metadata),
-    }
-
-
-def _rope_settings(architecture: Architecture, metadata: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
-    scaling = str(metadata.get(f"{kind}.rope.scaling.type", "none"))
-    if scaling == "none":
-        return None
-    if scaling not in architecture.rope_scalings:
-        raise BadInput(
-            f"rotary scaling of type {scaling[:40]!r}", expected=" or ".join(("none", *architecture.rope_scalings))
-        )
-    settings: dict[str, Any] = {"rope_type": scaling, "factor": float(metadata[f"{kind}.rope.scaling.factor"])}
-    if scaling == "yarn":
-        original = f"{kind}.rope.scaling.original_context_length"
-        settings["original_max_position_embeddings"] = integer(metadata, original)
-    return settings
 
 
 def _rope_scaling(factors: mx.array, theta: float, head_dim: int) -> dict[str, Any]:

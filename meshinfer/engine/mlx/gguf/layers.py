@@ -21,8 +21,6 @@ from meshinfer.engine.mlx.gguf.blocks import GROUP, converted_bytes, packing, sc
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
-BLOCKS = "gguf_blocks"
-"""Setting of `config.json`: the type of blocks of each layer that has some, by the layer's path."""
 UNUSED = "gguf."
 """Prefix of the tensors that mlx-lm does not use. They only fill the space that they had in the GGUF file."""
 

@@ -24,15 +24,12 @@ import mlx.core as mx
 import numpy as np
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.engine.mlx.gguf.architectures import Architecture
 from meshinfer.engine.mlx.gguf.blocks import packing, to_mlx
-from meshinfer.engine.mlx.gguf.layers import BLOCKS, UNUSED
+from meshinfer.engine.mlx.gguf.layers import UNUSED
 from meshinfer.models.formats.gguf import BLOCK_SIZES, TENSOR_TYPES, GgufHeader, kind_of
+from meshinfer.models.formats.gguf_mlx import BLOCKS, ROPE_FACTORS, Architecture
 from meshinfer.models.formats.safetensors import TensorHeader
 from meshinfer.system.files import DISK_BLOCK_BYTES, copy_range, sync
-
-ROPE_FACTORS = "rope_freqs.weight"
-"""Not a tensor of the model: it follows from the config."""
 
 _DTYPES = {mx.uint8: "U8", mx.uint32: "U32", mx.bfloat16: "BF16", mx.float16: "F16", mx.float32: "F32"}
 

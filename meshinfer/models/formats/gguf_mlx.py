@@ -1,0 +1,375 @@
+"""The GGUF files that MLX runs: mlx-lm's config for a header, and its names of the tensors. Imports no MLX.
+
+A file with anything that is not mapped here runs on llama.cpp alone. `tests/engine/mlx/gguf/test_architectures.py` compares
+each architecture with llama.cpp.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.models.formats.gguf import BLOCK_SIZES, GGML_TYPES, TENSOR_TYPES, GgufHeader, kind_of
+
+BLOCKS = "gguf_blocks"
+"""Setting of `config.json`: the type of blocks of each layer that has some, by the layer's path."""
+ROPE_FACTORS = "rope_freqs.weight"
+"""Not a parameter of mlx-lm's models: the factor by which each wavelength of the rotary embedding is stretched."""
+
+Metadata = Mapping[str, Any]
+Names = tuple[tuple[str, str], ...]
+"""Patterns of GGUF's names, and mlx-lm's name for each."""
+
+_LAYER = r"model.layers.\1."
+_COMMON: Names = (
+    (r"token_embd\.(.+)", r"model.embed_tokens.\1"),
+    (r"output_norm\.(.+)", r"model.norm.\1"),
+    (r"output\.(.+)", r"lm_head.\1"),
+    (r"blk\.(\d+)\.attn_norm\.(.+)", rf"{_LAYER}input_layernorm.\2"),
+    (r"blk\.(\d+)\.ffn_norm\.(.+)", rf"{_LAYER}post_attention_layernorm.\2"),
+    (r"blk\.(\d+)\.attn_([qkv])\.(.+)", rf"{_LAYER}self_attn.\2_proj.\3"),
+    (r"blk\.(\d+)\.attn_([qk])_norm\.(.+)", rf"{_LAYER}self_attn.\2_norm.\3"),
+    (r"blk\.(\d+)\.attn_output\.(.+)", rf"{_LAYER}self_attn.o_proj.\2"),
+    (r"blk\.(\d+)\.ffn_(gate|up|down)\.(.+)", rf"{_LAYER}mlp.\2_proj.\3"),
+)
+_FOUR_NORMS: Names = (
+    (r"blk\.(\d+)\.post_attention_norm\.(.+)", rf"{_LAYER}post_attention_layernorm.\2"),
+    (r"blk\.(\d+)\.ffn_norm\.(.+)", rf"{_LAYER}pre_feedforward_layernorm.\2"),
+    (r"blk\.(\d+)\.post_ffw_norm\.(.+)", rf"{_LAYER}post_feedforward_layernorm.\2"),
+)
+
+
+def _weights(names: str, suffix: str = "weight") -> frozenset[str]:
+    return frozenset(f"{name}.{suffix}" for name in names.split())
+
+
+_ATTENTION = _weights("attn_norm attn_q attn_k attn_v attn_output")
+_QK_NORMS = _weights("attn_q_norm attn_k_norm")
+_DENSE = _ATTENTION | _weights("ffn_norm ffn_gate ffn_up ffn_down")
+_EXPERTS = "ffn_gate_inp ffn_gate_exps ffn_up_exps ffn_down_exps"
+_SPARSE = _ATTENTION | _weights(f"ffn_norm {_EXPERTS}")
+_GEMMA = _DENSE | _weights("post_attention_norm post_ffw_norm")
+_ATTENTION_BIASES = _weights("attn_q attn_k attn_v attn_output", "bias")
+
+
+def _experts(block: str) -> Names:
+    return (
+        (r"blk\.(\d+)\.ffn_gate_inp\.(.+)", rf"{_LAYER}{block}.gate.\2"),
+        (r"blk\.(\d+)\.ffn_(gate|up|down)_exps\.(.+)", rf"{_LAYER}{block}.switch_mlp.\2_proj.\3"),
+    )
+
+
+def _no_settings(_: Metadata) -> dict[str, Any]:
+    return {}
+
+
+@dataclass(frozen=True, slots=True)
+class Architecture:
+    """One architecture."""
+
+    model_type: str
+    """mlx-lm's name of it."""
+    class_name: str
+    """In the config's `architectures`, for programs that read it."""
+    names: Names = ()
+    """Tensors whose names are not the common ones, or mean something else."""
+    settings: Callable[[Metadata], dict[str, Any]] = _no_settings
+    """Settings for mlx-lm, from the file's metadata."""
+    has_shifted_norms: bool = False
+    """mlx-lm adds 1 to the weights of norms. In GGUF this is done already."""
+    rope_scalings: tuple[str, ...] = ()
+    """Ways to stretch the rotary embedding that mlx-lm has for this architecture, too."""
+    layer_tensors: frozenset[str] = _DENSE
+    """What each layer has, by GGUF's names."""
+
+    def tensor_name(self, gguf_name: str) -> str:
+        """mlx-lm's name of a tensor.
+
+        Raises:
+            BadInput: models of this architecture have no such tensor.
+        """
+        for pattern, replacement in (*self.names, *_COMMON):
+            if match := re.fullmatch(pattern, gguf_name):
+                return match.expand(replacement)
+        raise BadInput(f"a tensor {gguf_name[:80]!r}", expected=f"the tensors of a {self.model_type} model")
+
+
+def integer(metadata: Metadata, key: str, default: int | None = None) -> int:
+    """A positive number of the metadata.
+
+    Raises:
+        CorruptModel: it is missing, or something else.
+    """
+    value = metadata.get(key, default)
+    if type(value) is not int or not 0 < value < 2**31:
+        raise CorruptModel(f"the metadata has {key} = {str(value)[:40]!r}", expected="a positive number")
+    return value
+
+
+def _mixtral(metadata: Metadata) -> dict[str, Any]:
+    return {
+        "num_local_experts": integer(metadata, "llama.expert_count"),
+        "num_experts_per_tok": integer(metadata, "llama.expert_used_count"),
+    }
+
+
+def _qwen3_moe(metadata: Metadata) -> dict[str, Any]:
+    return {
+        "num_experts": integer(metadata, "qwen3moe.expert_count"),
+        "num_experts_per_tok": integer(metadata, "qwen3moe.expert_used_count"),
+        "moe_intermediate_size": integer(metadata, "qwen3moe.expert_feed_forward_length"),
+        "decoder_sparse_step": 1,
+        "mlp_only_layers": [],
+        "norm_topk_prob": True,
+    }
+
+
+def _gemma(metadata: Metadata, kind: str, largest: int) -> dict[str, Any]:
+    """`largest`: the number of layers of the 27B model, which scales attention in its own way."""
+    width = integer(metadata, f"{kind}.embedding_length") // integer(metadata, f"{kind}.attention.head_count")
+    is_largest = integer(metadata, f"{kind}.block_count") == largest
+    return {
+        "query_pre_attn_scalar": width if is_largest else integer(metadata, f"{kind}.attention.key_length"),
+        "hidden_act": "gelu_pytorch_tanh",
+        "sliding_window": integer(metadata, f"{kind}.attention.sliding_window", 4096),
+    }
+
+
+def _gemma2(metadata: Metadata) -> dict[str, Any]:
+    return _gemma(metadata, "gemma2", largest=46) | {
+        "attn_logit_softcapping": float(metadata.get("gemma2.attn_logit_softcapping", 50.0)),
+        "final_logit_softcapping": float(metadata.get("gemma2.final_logit_softcapping", 30.0)),
+    }
+
+
+def _gemma3(metadata: Metadata) -> dict[str, Any]:
+    return _gemma(metadata, "gemma3", largest=62) | {
+        "sliding_window": integer(metadata, "gemma3.attention.sliding_window"),  # without it, no layer has a window
+        "sliding_window_pattern": 6,
+        "rope_local_base_freq": float(metadata.get("gemma3.rope.freq_base_swa", 10_000.0)),
+    }
+
+
+def _gpt_oss(metadata: Metadata) -> dict[str, Any]:
+    return {
+        "num_local_experts": integer(metadata, "gpt-oss.expert_count"),
+        "num_experts_per_tok": integer(metadata, "gpt-oss.expert_used_count"),
+        "intermediate_size": integer(metadata, "gpt-oss.expert_feed_forward_length"),
+        "sliding_window": integer(metadata, "gpt-oss.attention.sliding_window"),
+    }
+
+
+def _phi3(metadata: Metadata) -> dict[str, Any]:
+    width = integer(metadata, "phi3.embedding_length") // integer(metadata, "phi3.attention.head_count")
+    return {"partial_rotary_factor": integer(metadata, "phi3.rope.dimension_count", width) / width}
+
+
+_TRADITIONAL = {"rope_traditional": True}
+"""llama.cpp's converter changes the order of the rows of queries and keys for this form of the rotary embedding."""
+
+_SCALINGS = ("linear", "yarn")
+
+ARCHITECTURES = {
+    "llama": Architecture("llama", "LlamaForCausalLM", settings=lambda _: _TRADITIONAL, rope_scalings=_SCALINGS),
+    "qwen2": Architecture(
+        "qwen2",
+        "Qwen2ForCausalLM",
+        rope_scalings=_SCALINGS,
+        layer_tensors=_DENSE | _weights("attn_q attn_k attn_v", "bias"),
+    ),
+    "qwen3": Architecture("qwen3", "Qwen3ForCausalLM", rope_scalings=_SCALINGS, layer_tensors=_DENSE | _QK_NORMS),
+    "qwen3moe": Architecture(
+        "qwen3_moe", "Qwen3MoeForCausalLM", _experts("mlp"), _qwen3_moe, layer_tensors=_SPARSE | _QK_NORMS
+    ),
+    "gemma2": Architecture(
+        "gemma2", "Gemma2ForCausalLM", _FOUR_NORMS, _gemma2, has_shifted_norms=True, layer_tensors=_GEMMA
+    ),
+    "gemma3": Architecture(
+        "gemma3_text",
+        "Gemma3ForCausalLM",
+        _FOUR_NORMS,
+        _gemma3,
+        has_shifted_norms=True,
+        rope_scalings=("linear",),
+        layer_tensors=_GEMMA | _QK_NORMS,
+    ),
+    "phi3": Architecture(
+        "phi3",
+        "Phi3ForCausalLM",
+        (
+            (r"blk\.(\d+)\.attn_qkv\.(.+)", rf"{_LAYER}self_attn.qkv_proj.\2"),
+            (r"blk\.(\d+)\.ffn_up\.(.+)", rf"{_LAYER}mlp.gate_up_proj.\2"),
+        ),
+        _phi3,
+        layer_tensors=_weights("attn_norm attn_qkv attn_output ffn_norm ffn_up ffn_down"),
+    ),
+    "gpt-oss": Architecture(
+        "gpt_oss",
+        "GptOssForCausalLM",
+        (
+            (r"blk\.(\d+)\.attn_sinks\.weight", rf"{_LAYER}self_attn.sinks"),
+            (r"blk\.(\d+)\.post_attention_norm\.(.+)", rf"{_LAYER}post_attention_layernorm.\2"),
+            (r"blk\.(\d+)\.ffn_gate_inp\.(.+)", rf"{_LAYER}mlp.router.\2"),
+            (r"blk\.(\d+)\.ffn_(gate|up|down)_exps\.(.+)", rf"{_LAYER}mlp.experts.\2_proj.\3"),
+        ),
+        _gpt_oss,
+        rope_scalings=("yarn",),
+        layer_tensors=_ATTENTION
+        | _ATTENTION_BIASES
+        | _weights(f"attn_sinks post_attention_norm {_EXPERTS}")
+        | _weights(_EXPERTS, "bias"),
+    ),
+}
+"""By GGUF's names."""
+_MIXTRAL = Architecture(
+    "mixtral",
+    "MixtralForCausalLM",
+    _experts("block_sparse_moe"),
+    lambda metadata: _mixtral(metadata) | _TRADITIONAL,
+    layer_tensors=_SPARSE,
+)
+_WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gpt-oss": 2}
+"""The last layer of each period attends to the whole context."""
+
+
+def architecture_of(metadata: Metadata) -> Architecture | None:
+    """The architecture that a file's metadata name; None if it is not supported."""
+    name = metadata.get("general.architecture")
+    if name == "llama" and metadata.get("llama.expert_count"):
+        return _MIXTRAL
+    return ARCHITECTURES.get(name) if isinstance(name, str) else None
+
+
+# --- the config -----------------------------------------------------------------------------------
+
+
+def mlx_refusal(header: GgufHeader) -> str:
+    """Why MLX cannot run the model with this header, as a clause. Empty if it can."""
+    try:
+        mlx_config(header)
+    except (BadInput, CorruptModel) as error:
+        return f"MLX cannot run a GGUF file with {error.what.removeprefix('the metadata has ')}"
+    return ""
+
+
+def mlx_config(header: GgufHeader) -> dict[str, Any]:
+    """mlx-lm's `config.json` for the model with this header, which has the tensors of all its files.
+
+    Raises:
+        BadInput, CorruptModel: MLX cannot run it (`mlx_refusal`).
+    """
+    architecture = architecture_of(header.metadata)
+    if architecture is None:
+        raise BadInput(f"the architecture {header.architecture[:80]!r}", expected=f"one of {', '.join(ARCHITECTURES)}")
+    _check_tensors(architecture, header)
+    try:
+        config = _config(architecture, header)
+    except (TypeError, ValueError, KeyError, ZeroDivisionError) as error:
+        raise CorruptModel(f"invalid metadata ({str(error)[:80]})", expected="numbers") from error
+    _check_features(header, config)
+    kinds = {name: kind_of(number) for name, number in header.tensor_types.items()}
+    blocks = {name: kind for name, kind in kinds.items() if kind in BLOCK_SIZES}
+    return config | {BLOCKS: {architecture.tensor_name(n).removesuffix(".weight"): kind for n, kind in blocks.items()}}
+
+
+def _check_tensors(architecture: Architecture, header: GgufHeader) -> None:
+    for name, number in header.tensor_types.items():
+        if number not in TENSOR_TYPES:
+            raise BadInput(
+                f"{name[:80]!r} as {GGML_TYPES[number][0] if number in GGML_TYPES else f'type {number}'}",
+                expected=f"only {', '.join(name for name, _, _ in TENSOR_TYPES.values())}",
+            )
+        _, per_block, _ = TENSOR_TYPES[number]
+        if not (shape := header.shapes[name]) or shape[-1] % per_block:
+            raise CorruptModel(f"{name[:80]!r} in the shape {shape}", expected=f"rows of whole blocks of {per_block}")
+        if per_block > 1 and (len(shape) < 2 or name.endswith(".bias")):
+            raise BadInput(f"a quantised tensor {name[:80]!r}", expected="that only weight matrices are quantised")
+    found, own = header.shapes.keys(), architecture.layer_tensors
+    if architecture.model_type == "llama" and "blk.0.attn_q.bias" in found:
+        own |= _ATTENTION_BIASES
+    layers = range(min(integer(header.metadata, f"{header.architecture}.block_count"), len(found)))
+    needed = {"token_embd.weight", "output_norm.weight", *(f"blk.{index}.{name}" for index in layers for name in own)}
+    optional = {"gemma2": (), "llama": ("output.weight", ROPE_FACTORS)}.get(header.architecture, ("output.weight",))
+    expected = f"the tensors of a {architecture.model_type} model"
+    if unknown := found - needed - set(optional):
+        raise BadInput(f"a tensor {min(unknown)[:80]!r}", expected=expected)
+    if architecture.model_type == "gpt_oss":  # mlx-lm cannot tie its embedding
+        needed.add("output.weight")
+    if missing := needed - found:
+        raise BadInput(f"no tensor {min(missing)!r}", expected=expected)
+
+
+def _check_features(header: GgufHeader, config: Mapping[str, Any]) -> None:
+    """Refuse metadata that changes llama.cpp's results, and for which mlx-lm has no setting."""
+    kind, width = header.architecture, config["head_dim"]
+    neutral: dict[str, tuple[object, ...]] = {
+        "attention.causal": (True,),
+        "attention.value_length": (width,),
+        "rope.scale_linear": (0, 1),
+        "rope.scaling.attn_factor": (1,),
+    }
+    if kind != "phi3":
+        neutral["rope.dimension_count"] = (width,)
+    if period := _WINDOW_PERIODS.get(kind):
+        slides = [(index + 1) % period != 0 for index in range(config["num_hidden_layers"])]
+        neutral["attention.sliding_window_pattern"] = (period, slides)
+    if kind == "gemma3":
+        neutral["final_logit_softcapping"] = (0,)
+    for key, values in neutral.items():
+        if (value := header.get(key, values[0])) not in values:
+            raise BadInput(f"{kind}.{key} = {str(value)[:40]}", expected=str(values[0]))
+    if rotation := next((key for key in header.metadata if key.startswith("prism.hadamard.")), None):
+        raise BadInput(f"rotated weights ({rotation[:80]})", expected="plain weights")
+    if config["rope_scaling"] and ROPE_FACTORS in header.shapes:
+        raise BadInput(f"rotary scaling in addition to {ROPE_FACTORS}", expected="one of them")
+
+
+def _config(architecture: Architecture, header: GgufHeader) -> dict[str, Any]:
+    kind, metadata = header.architecture, header.metadata
+    heads = integer(metadata, f"{kind}.attention.head_count")
+    hidden = integer(metadata, f"{kind}.embedding_length")
+    return {
+        "architectures": [architecture.class_name],
+        "model_type": architecture.model_type,
+        "hidden_size": hidden,
+        "num_hidden_layers": integer(metadata, f"{kind}.block_count"),
+        "intermediate_size": integer(metadata, f"{kind}.feed_forward_length"),
+        "num_attention_heads": heads,
+        "num_key_value_heads": integer(metadata, f"{kind}.attention.head_count_kv", heads),
+        "head_dim": integer(
+            metadata, f"{kind}.attention.key_length", metadata.get(f"{kind}.rope.dimension_count", hidden // heads)
+        ),
+        # The file contains a float32: 9.999999747e-06 stands for 1e-5.
+        "rms_norm_eps": round(float(metadata.get(f"{kind}.attention.layer_norm_rms_epsilon", 1e-5)), 10),
+        "rope_theta": float(metadata.get(f"{kind}.rope.freq_base", 10000.0)),
+        "vocab_size": header.shapes["token_embd.weight"][0],
+        "max_position_embeddings": integer(metadata, f"{kind}.context_length"),
+        "tie_word_embeddings": "output.weight" not in header.shapes,
+        "hidden_act": "silu",
+        "attention_bias": "blk.0.attn_q.bias" in header.shapes,
+        "mlp_bias": False,
+        "rope_scaling": _rope_settings(architecture, metadata, kind),
+        "torch_dtype": "float32",
+        "bos_token_id": metadata.get("tokenizer.ggml.bos_token_id"),
+        "eos_token_id": metadata.get("tokenizer.ggml.eos_token_id"),
+        **architecture.settings(metadata),
+    }
+
+
+def _rope_settings(architecture: Architecture, metadata: Metadata, kind: str) -> dict[str, Any] | None:
+    is_stretched = metadata.get(f"{kind}.rope.scaling.factor", 0) not in (0, 1)
+    scaling = str(metadata.get(f"{kind}.rope.scaling.type", "linear" if is_stretched else "none"))
+    if scaling == "none":
+        return None
+    if scaling not in architecture.rope_scalings:
+        raise BadInput(
+            f"rotary scaling of type {scaling[:40]!r}", expected=" or ".join(("none", *architecture.rope_scalings))
+        )
+    settings: dict[str, Any] = {"rope_type": scaling, "factor": float(metadata[f"{kind}.rope.scaling.factor"])}
+    if scaling == "yarn":
+        original = f"{kind}.rope.scaling.original_context_length"
+        settings["original_max_position_embeddings"] = integer(metadata, original)
+    return settings
