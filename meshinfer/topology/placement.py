@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass, field
 from functools import cached_property
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
 
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import BadInput
@@ -122,10 +124,21 @@ class Placement:
     part of the id: nodes of earlier releases drop the field, and store what they compute."""
     mtp: bool = field(default=False, compare=False)
     """The last stage runs a multi-token prediction head: the model's own, or `draft` if that is one. Not part of the id."""
-    is_engine_forced: bool = field(default=False, compare=False)
-    """A user chose `engine`, so later epochs keep it. Not part of the id."""
+    forced_engine: Annotated[str, sized(0, 32)] = field(default="", compare=False)
+    """The engine that a user chose for all seats, which later epochs keep. Empty: any. Not part of the id."""
     allows_disk_experts: bool = field(default=False, compare=False)
     """A user allowed experts to stay on the disk, which holds for later epochs too. Not part of the id."""
+
+    def to_json(self) -> dict[str, Any]:
+        """Its fields, without the defaults of those for engines and KV formats: earlier releases reject unknown fields."""
+        fields: dict[str, Any] = msgspec.to_builtins(self)
+        defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
+        for seat, each in zip(self.seats, fields["seats"], strict=True):
+            if not seat.engine:
+                each.pop("engine", None)
+            if seat.offload == NO_OFFLOAD:
+                each.pop("offload", None)
+        return {name: value for name, value in fields.items() if name not in defaults or value != defaults[name]}
 
     def engine_of(self, seat: Seat) -> str:
         """The engine that runs one of its seats."""

@@ -10,27 +10,24 @@ import msgspec
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.validation import as_parameter, what_is
 from meshinfer.base.ids import parse_model_id
-from meshinfer.topology.placement import DIRECT, MAX_SEATS, ChannelKind, Placement, Strategy
+from meshinfer.topology.placement import DIRECT, MAX_SEATS, ChannelKind, Offload, Placement, Seat, Strategy
 
 SHARDING: Mapping[Strategy, str] = {"pipeline": "Pipeline", "tensor": "Tensor", "hybrid": "Hybrid"}
 INSTANCE_META: Mapping[ChannelKind, str] = {DIRECT: "Libp2p", "mlx-ring": "MlxRing", "mlx-jaccl": "MlxJaccl"}
 
 _PLACEMENT_KEYS = frozenset(Placement.__dataclass_fields__) | {"placement_id"}
-_SEAT_KEYS = frozenset(("node_id", "start", "end", "rank", "ranks"))
+_SEAT_KEYS = frozenset(Seat.__dataclass_fields__)
+_OFFLOAD_KEYS = frozenset(Offload.__dataclass_fields__)
 
 
 def placement_to_json(placement: Placement) -> dict[str, Any]:
-    fields = msgspec.to_builtins(placement)
+    fields = placement.to_json()
     fields.pop("is_fixed", None)  # every placement that is posted counts as fixed
     fields.pop("snapshots", None)  # follows from the free memory when it is posted
     if not placement.mtp:
         fields.pop("mtp", None)  # earlier releases do not know it
     if not placement.draft:
         fields.pop("draft", None)  # earlier releases do not know it
-    if not placement.kv_cache:
-        fields.pop("kv_cache", None)
-    if fields.get("engine") == "mlx":
-        del fields["engine"]  # the default; earlier releases reject unknown fields
     return {"placement_id": placement.placement_id, **fields}
 
 
@@ -46,7 +43,8 @@ def placement_from_json(value: Any) -> Placement:
     seats = fields.get("seats")
     if isinstance(seats, list) and len(seats) <= MAX_SEATS:
         for index, seat in enumerate(seats):
-            _known(seat, f"placement.seats.{index}", _SEAT_KEYS)
+            offload = _known(seat, f"placement.seats.{index}", _SEAT_KEYS).get("offload", {})
+            _known(offload, f"placement.seats.{index}.offload", _OFFLOAD_KEYS)
     try:
         placement = msgspec.convert({"mtp": True} | fields, Placement, strict=True)
     except msgspec.ValidationError as error:

@@ -28,7 +28,6 @@ from meshinfer.base.units import MIB
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import write_atomically
-from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.wire.messages import Deletion, Place
 
 log = logging.getLogger(__name__)
@@ -170,10 +169,8 @@ class RememberedLoads:
 def _stored_form(ask: Place) -> dict[str, Any]:
     """An entry of the file. The default engine and KV format are omitted, so that files keep their earlier format."""
     entry: dict[str, Any] = msgspec.to_builtins(ask)
-    # msgspec already omits the fields that a posted placement left out.
-    if ask.placement is not None and ask.placement.engine == DEFAULT_ENGINE:
-        entry["placement"].pop("engine", None)
-    for part in (entry["constraints"], entry["placement"]):
-        if part and not part.get("kv_cache"):
-            part.pop("kv_cache", None)
+    entry["placement"] = ask.placement and ask.placement.to_json()
+    for name in ("kv_cache", "engine", "disk_experts"):
+        if not entry["constraints"].get(name):
+            entry["constraints"].pop(name, None)
     return entry
