@@ -470,6 +470,8 @@ def _first_card(
         encodes_activations=True,
         kv_formats=True,
         extras=installed_extras(),
+        engines=settings.offered_engines(installed_extras()),
+        reads_gguf=True,
         uses_mtp=settings.mtp,
         load=0.0,
         models=_shown(store.held()),

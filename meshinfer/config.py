@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -125,6 +126,8 @@ class Settings:
     kv_cache: Literal["auto", "f32", "f16", "q8"] = field(default="auto", kw_only=True)
     """Format of the KV cache of models that this node loads. `auto`: f16, or q8 if the model or the context does not fit
     otherwise."""
+    engine: Literal["auto", "mlx", "llama"] = field(default="auto", kw_only=True)
+    """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
     mtp: bool = field(default=True, kw_only=True)
     """Use a model's multi-token prediction head for speculative decoding. Off: no placement with this node has one."""
     prefill_chunk_tokens: int = 512
@@ -148,6 +151,11 @@ class Settings:
     """A runner that makes no progress loading for this long is ended."""
     request_queue_limit: int = 64
     """Limit for concurrent requests with this node as their origin; further ones get 429."""
+
+    def offered_engines(self, extras: Collection[str]) -> tuple[str, ...]:
+        """The engines that a node with these extras offers."""
+        installed = ("mlx", "llama") if "llama" in extras else ("mlx",)
+        return tuple(each for each in installed if self.engine in {"auto", each})
 
     @property
     def models_path(self) -> Path:

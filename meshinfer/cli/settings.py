@@ -39,6 +39,7 @@ _SHOWN_AS = {
 _ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
     "open": "open_mesh",
     "gpu": "gpus",
+    "engines": "engine",
     "peer": "peers",
     "pin": "pinned_models",
     "allow_origin": "allow_origins",

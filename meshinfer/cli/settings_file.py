@@ -29,6 +29,7 @@ VARIABLES = {
     "models_dir": "MESHINFER_MODELS",
     "stay_awake": "MESHINFER_STAY_AWAKE",
     "kv_cache": "MESHINFER_KV_CACHE",
+    "engine": "MESHINFER_ENGINE",
 }
 """The environment variables that hold a setting."""
 

@@ -42,6 +42,7 @@ from meshinfer.cli.settings import memory_shortage, models_to_pin, pins_at_hand,
 from meshinfer.cli.settings_file import settings_of, store
 from meshinfer.cli.terminal import Steps, err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
+from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals
 from meshinfer.transport.home_lock import agent_runs
 
@@ -326,6 +327,15 @@ def up(
             show_default=_DEFAULTS.kv_cache,
         ),
     ] = None,
+    engine: Annotated[
+        str | None,
+        _machine_option(
+            "--engine",
+            metavar="auto|mlx|llama",
+            help="The engine that this node offers; also MESHINFER_ENGINE. auto: MLX, and llama.cpp if it is installed.",
+            show_default=_DEFAULTS.engine,
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
 
@@ -359,7 +369,7 @@ def up(
     settings = with_values(
         dataclasses.replace(stored, **given(**options)), [] if memory is None else [f"memory={memory}"]
     )
-    for option, value in (("activations", activations), ("kv-cache", kv_cache), ("gpus", gpus)):
+    for option, value in (("activations", activations), ("kv-cache", kv_cache), ("gpus", gpus), ("engine", engine)):
         try:
             settings = with_values(settings, [] if value is None else [f"{option}={value}"])
         except BadInput as error:
@@ -368,6 +378,11 @@ def up(
         settings = with_values(settings, assignments or ())
     except BadInput as error:
         raise typer.BadParameter(str(error), param_hint="--set") from error
+    if not settings.offered_engines(installed_extras()):
+        raise BadInput(
+            "this node is to offer only llama.cpp, which is not installed",
+            do=f"run `{install_command(LLAMA)}`, or start it with --engine auto",
+        )
     if shortage := memory_shortage(settings.memory_limit_bytes, settings.runner_overhead_bytes):
         err.print(f"{shortage}. This node only passes requests on.", style="yellow", soft_wrap=True)
     _take_home(settings, pin or ())

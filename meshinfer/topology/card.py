@@ -235,6 +235,8 @@ class NodeCard:
     """Its runners store KV caches in the format that a placement names."""
     uses_mtp: bool = field(default=False, kw_only=True)
     """Placements with it may use multi-token prediction heads. False for earlier releases, and with the setting `mtp` off."""
+    reads_gguf: bool = field(default=False, kw_only=True)
+    """It can store, run and plan models that are kept as GGUF files (`ModelCard.engines`). Earlier releases cannot."""
     devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
     """Those that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
     pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
