@@ -25,7 +25,7 @@ from meshinfer.engine.llama.library import ggml_function, lc, logged_lines
 from tests.engine.llama.tiny_recipes import BASE, ON_DEMAND, RECIPES, VOCABULARY, Recipe
 
 RARE = re.compile(
-    r"(?<!conv1d)(?<!probs_b)\.bias$|\.(input_)?scale$|^(cls|dense_\d)|rope_f|nextn\.(embed|shared_head_head)"
+    r"(?<!conv1d)(?<!probs_b)\.bias$|\.(input_|[kv]_)?scale$|^(cls|dense_\d)|rope_f|nextn\.(embed|shared_head_head)"
 )
 SPECIAL_TOKENS = ("<|endoftext|>", "<|im_start|>", "<|im_end|>")
 CHAT_TEMPLATE = (
