@@ -1,0 +1,87 @@
+"""The layout of ggml's tensors in the pinned version, and the functions of ggml with which a slice is loaded and cut."""
+
+from __future__ import annotations
+
+import ctypes
+
+import numpy as np
+
+from meshinfer.base.errors import MissingExtra
+from meshinfer.engine.llama.library import ggml_function
+
+POINTER = ctypes.c_void_p
+F32, I32 = 0, 26
+INPUT_FLAG = 1
+_WEIGHTS_USAGE = 1
+
+
+class Tensor(ctypes.Structure):
+    """`ggml_tensor`."""
+
+    _fields_ = (
+        ("type", ctypes.c_int),
+        ("buffer", POINTER),
+        ("ne", ctypes.c_int64 * 4),
+        ("nb", ctypes.c_size_t * 4),
+        ("op", ctypes.c_int),
+        ("op_params", ctypes.c_int32 * 16),
+        ("flags", ctypes.c_int32),
+        ("src", ctypes.c_size_t * 10),
+        ("view_src", ctypes.c_size_t),
+        ("view_offs", ctypes.c_size_t),
+        ("data", POINTER),
+        ("name", ctypes.c_char * 64),
+        ("extra", POINTER),
+        ("padding", ctypes.c_char * 8),
+    )
+
+
+TENSOR_STRIDE: int = ggml_function("ggml_tensor_overhead", ctypes.c_size_t)()
+"""The distance between the tensors of a context that holds no data. Each has a header of 32 bytes."""
+if ctypes.sizeof(Tensor) + 32 != TENSOR_STRIDE:
+    raise MissingExtra("this version of llama.cpp has other tensors", do="run `meshinfer engine install`")
+
+_COLUMNS = {"type": "i4", "ne": "4i8", "op": "i4", "op_params": "16i4", "flags": "i4", "src": "10u8", "name": "S64"}
+TENSOR_ROW = np.dtype(
+    {
+        "names": list(_COLUMNS),
+        "formats": list(_COLUMNS.values()),
+        "offsets": [getattr(Tensor, name).offset for name in _COLUMNS],
+        "itemsize": TENSOR_STRIDE,
+    }
+)
+"""For searching all tensors of a context at once. A name may be followed by the rest of an earlier one."""
+
+first_tensor = ggml_function("ggml_get_first_tensor", POINTER, POINTER)
+new_tensor = ggml_function("ggml_new_tensor_4d", POINTER, POINTER, ctypes.c_int, *[ctypes.c_int64] * 4)
+add_to_graph = ggml_function("ggml_build_forward_expand", None, POINTER, POINTER)
+keep_as_output = ggml_function("ggml_set_output", None, POINTER)
+read_tensor = ggml_function("ggml_backend_tensor_get", None, POINTER, POINTER, ctypes.c_size_t, ctypes.c_size_t)
+is_contiguous = ggml_function("ggml_is_contiguous", ctypes.c_bool, POINTER)
+free_buffer = ggml_function("ggml_backend_buffer_free", None, POINTER)
+_op_name = ggml_function("ggml_op_name", ctypes.c_char_p, ctypes.c_int)
+_wrap = ggml_function("ggml_backend_cpu_buffer_from_ptr", POINTER, POINTER, ctypes.c_size_t)
+_set_usage = ggml_function("ggml_backend_buffer_set_usage", None, POINTER, ctypes.c_int)
+_ALIGNMENT = 64
+
+
+def op_number(name: str) -> int:
+    """The value of `GGML_OP_<name>`."""
+    number = 0
+    while _op_name(number) != name.encode():
+        number += 1
+    return number
+
+
+def host_buffer(address: int, size_bytes: int, *, holds_weights: bool = False) -> int:
+    """A CPU buffer around memory that the caller keeps. Operations on weights run where these are, instead of copying them."""
+    buffer = _wrap(address - address % _ALIGNMENT, size_bytes + address % _ALIGNMENT)
+    if holds_weights:
+        _set_usage(buffer, _WEIGHTS_USAGE)
+    return buffer
+
+
+def bind(tensor: int, buffer: int, address: int) -> None:
+    """Give a tensor its memory, in a `host_buffer`."""
+    fields = Tensor.from_address(tensor)
+    fields.buffer, fields.data = buffer, address

@@ -1,0 +1,360 @@
+"""Loads layers `[start, end)` of a stored GGUF model into llama.cpp, and runs batches through them.
+
+A whole model is loaded from its file, and its graphs stay as they are. Any other range is a slice (`engine.llama.slices`), which
+is read from the stored files (`engine.llama.slice_file`) and connected to its neighbours (`engine.llama.graph_cut`).
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolError
+from meshinfer.base.threads import pause
+from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
+from meshinfer.engine.llama.graph_cut import GraphCut
+from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
+from meshinfer.engine.llama.slice_file import load_slice, read_stored
+from meshinfer.engine.llama.slices import Content, Slice, layer_count, slice_of, tensor_use, vocabulary_size
+from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
+from meshinfer.models.pieces import UNUSED
+from meshinfer.models.stored_pieces import read_stored_ranges
+from meshinfer.topology.placement import NO_OFFLOAD, Offload
+
+Logits = Literal["last", "all", "none"]
+"""For which tokens of each row the last stage returns logits."""
+
+_LOOK_SECONDS = 0.2
+_REPORTS = 100
+_NO_SLOT = 1
+_IN_SEQUENCE_ORDER = frozenset({"deepseek4", "deepseek41"})
+"""Even with one KV cache for all sequences, llama.cpp computes only consecutive ones together."""
+
+
+class CacheFull(OutOfMemory):
+    """llama.cpp found no room for a batch in its KV cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerRange:
+    """Loaded layers. Close their contexts first."""
+
+    model: int
+    """The `llama_model`. In a slice, its layers are numbered from 0 and it has no tokenizer."""
+    header: GgufHeader
+    """Of the whole model, without the tokenizer's arrays."""
+    slice: Slice
+    weight_bytes: int
+    """Without those that stay on disk."""
+    embedding: NDArray[np.uint8]
+    """The bytes of `slice.embedding`."""
+    resources: ExitStack
+
+    @property
+    def start(self) -> int:
+        return self.slice.start
+
+    @property
+    def end(self) -> int:
+        return self.slice.end
+
+    @property
+    def is_first(self) -> bool:
+        return self.slice.is_first
+
+    @property
+    def is_last(self) -> bool:
+        return self.slice.is_last
+
+    @property
+    def input_width(self) -> int:
+        return self.slice.input_width
+
+    @property
+    def output_width(self) -> int:
+        return self.slice.output_width
+
+    @property
+    def vocab_size(self) -> int:
+        """Of the whole model."""
+        return vocabulary_size(self.header)
+
+    def close(self) -> None:
+        self.resources.close()
+
+
+class _Progress:
+    """Reports the wait for pieces and the reading of weights as one rising number."""
+
+    def __init__(self, report: Callable[[int, int, int], None], total_bytes: int, layers: int) -> None:
+        self._report, self._total, self._layer_bytes = report, total_bytes, total_bytes // layers
+        self._awaited = self._arrived = self._read = self._reported = 0
+
+    def waiting(self, missing_bytes: int) -> None:
+        self._awaited = max(self._awaited, missing_bytes)
+        self._arrived = self._awaited - missing_bytes
+        self._send()
+
+    def read(self, size_bytes: int) -> None:
+        self.reached(self._read + size_bytes)
+
+    def reached(self, read_bytes: int) -> None:
+        self._read = min(read_bytes, self._total)
+        if (self._read - self._reported) * _REPORTS >= self._total:
+            self._send()
+
+    def finish(self) -> None:
+        self._report(self._total, self._total, 0)
+
+    def _send(self) -> None:
+        self._reported = self._read
+        done = self._total * (self._arrived + self._read) // max(self._awaited + self._total, 1)
+        self._report(done, self._total, self._layer_bytes)
+
+
+def load_range(
+    directory: Path,
+    start: int,
+    end: int,
+    offload: Offload = NO_OFFLOAD,
+    *,
+    progress: Callable[[int, int, int], None] = lambda _loaded, _total, _next: None,
+    files_pending: Callable[[], bool] = lambda: False,
+) -> LayerRange:
+    """Load layers `[start, end)` of the model or part in `directory`. `progress` and `files_pending` are as in `Engine.load`.
+
+    Raises:
+        BadInput: it is no GGUF model, or cannot be cut there.
+        CorruptModel: tensors are missing, or llama.cpp refuses them.
+        OutOfMemory: an allocation failed.
+    """
+    if not (files := stored_gguf(directory)):
+        raise BadInput(f"{directory} has no GGUF file", expected="a GGUF model for llama.cpp")
+    header = read_model_header(files, vocabulary=False)
+    mapped = cpu_experts_pattern(Offload(disk_expert_layers=offload.disk_expert_layers))
+    layers = slice_of(header, start, end, mapped)
+    is_whole = layers.is_first and layers.is_last
+    unused = {name for name in header.tensors if is_whole and tensor_use(header, name) == UNUSED}
+    on_disk = {tensor.name for tensor, content in layers.tensors if content is Content.MAPPED}
+    needed = [tensor for tensor in layers.sources if tensor.name not in unused]
+    weight_bytes = sum(tensor.size_bytes for tensor in needed if tensor.name not in on_disk)
+    reports = _Progress(progress, weight_bytes, end - start)
+    _wait_for(needed, directory, files_pending, reports.waiting)
+
+    start_backends()
+    further = header.get("block_count") - layer_count(header) if is_whole else 0
+    parameters = model_parameters(offload, end - start, after=further)
+    with ExitStack() as resources, logged_lines():
+        resources.callback(lambda: parameters)  # the model keeps pointers to its arrays
+        embedding = np.empty(layers.embedding.size_bytes if layers.embedding else 1, np.uint8)
+        if layers.embedding:
+            read_stored(layers.embedding, embedding.data)
+            reports.read(embedding.nbytes)
+        if is_whole and not mapped:
+            model = _load_file(files[0], parameters, lambda part: reports.reached(int(part * weight_bytes)))
+        else:
+            model = load_slice(layers, parameters, directory, resources, reports.read)
+        if not model:
+            raise failure(f"llama.cpp cannot load {files[0]}", CorruptModel)
+        resources.callback(lc.llama_model_free, model)
+        reports.finish()
+        return LayerRange(model, header, layers, weight_bytes, embedding, resources.pop_all())
+
+
+def _load_file(file: Path, parameters: Any, report: Callable[[float], None]) -> int | None:
+    errors: list[BaseException] = []
+
+    def goes_on(part: float, _user_data: object) -> bool:
+        try:
+            report(part)
+        except BaseException as error:  # noqa: BLE001 - it cannot pass through C
+            errors.append(error)
+        return not errors
+
+    parameters.progress_callback = lc.llama_progress_callback(goes_on)
+    model = lc.llama_model_load_from_file(str(file).encode(), parameters)
+    if errors:
+        raise errors[0]
+    return model
+
+
+def _wait_for(
+    tensors: Sequence[GgufTensor], directory: Path, files_pending: Callable[[], bool], report: Callable[[int], None]
+) -> None:
+    """Wait until a part has all these tensors: holes read as zeros. llama.cpp reads them by size, not by layer."""
+    while True:
+        is_pending = files_pending()  # asked first: the last pieces are listed before this becomes false
+        stored = read_stored_ranges(directory)
+        missing = [
+            (tensor, size)
+            for tensor in (tensors if stored else ())
+            if stored and (size := tensor.size_bytes - _overlap(stored.ranges.get(tensor.file.name, ()), tensor))
+        ]
+        report(sum(size for _, size in missing))
+        if not missing:
+            return
+        if not is_pending:
+            raise CorruptModel(
+                f"{missing[0][0].file} has no data yet at byte {missing[0][0].offset}",
+                expected="all tensors of the layers to load",
+                do="`meshinfer models pull` the model on this node, which fetches all of it",
+            )
+        pause(_LOOK_SECONDS)
+
+
+def _overlap(ranges: Sequence[tuple[int, int]], tensor: GgufTensor) -> int:
+    first, last = tensor.offset, tensor.end
+    return sum(min(end, last) - max(begin, first) for begin, end in ranges if begin < last and first < end)
+
+
+class RangeContext:
+    """A `llama_context` for loaded layers. It adds what a slice needs to `parameters`.
+
+    Raises:
+        OutOfMemory: an allocation failed.
+    """
+
+    def __init__(self, layers: LayerRange, parameters: Any) -> None:
+        self._layers, self._cut = layers, None
+        parameters.n_batch = parameters.n_ubatch = min(parameters.n_batch, parameters.n_ubatch)
+        with ExitStack() as resources, logged_lines():
+            if not (layers.is_first and layers.is_last):
+                architecture = layers.header.architecture
+                self._cut = GraphCut(layers.slice, architecture, layers.embedding, parameters.n_ubatch, resources)
+                self._cut.hook.install(parameters)
+            if not layers.is_last:
+                parameters.n_outputs_max = parameters.n_seq_max if layers.slice.has_vocabulary else 0
+            self.context: int = lc.llama_init_from_model(layers.model, parameters)
+            if not self.context:
+                raise failure("llama.cpp cannot create a context")
+            resources.callback(lc.llama_free, self.context)
+            if self._cut:
+                self._cut.hook.check()
+            if not layers.is_last and layers.slice.has_vocabulary:
+                # Rows without logits then pass the last layer too.
+                lc.llama_set_embeddings_nextn(self.context, True, False)
+            self._resources = resources.pop_all()
+        self._most_tokens: int = lc.llama_n_ubatch(self.context)
+        self._takes_any_order = (
+            parameters.kv_unified
+            and not lc.llama_model_is_recurrent(layers.model)
+            and layers.header.architecture not in _IN_SEQUENCE_ORDER
+        )
+        self._vocab_size = layers.vocab_size
+
+    def close(self) -> None:
+        self._resources.close()
+
+    def run(
+        self,
+        sequences: Sequence[int],
+        positions: Sequence[int],
+        tokens: NDArray[np.int32],
+        hidden: NDArray[np.float32] | None = None,
+        logits: Logits = "last",
+    ) -> NDArray[np.float32]:
+        """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
+
+        Args:
+            sequences: llama.cpp's ids, all different.
+            positions: that of each row's first token.
+            tokens: (rows, length). Some architectures read them in later stages too.
+            hidden: (rows, length, `input_width`), except on the first stage.
+            logits: ignored except on the last stage.
+
+        Returns:
+            (rows, length, `output_width`). The last stage returns (rows, rows × length or 0, `vocab_size`).
+
+        Raises:
+            ProtocolError: a token id or the shape of `hidden` does not fit the model.
+            CacheFull: some rows may have been appended.
+        """
+        layers, (rows, length) = self._layers, tokens.shape
+        if tokens.min() < 0 or tokens.max() >= self._vocab_size:
+            raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
+        expected = None if layers.is_first else (rows, length, layers.input_width)
+        if (shape := None if hidden is None else hidden.shape) != expected:
+            raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
+        kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
+        result = np.empty((rows, kept, layers.output_width or self._vocab_size), np.float32)
+        for chosen, begin, end in self._micro_batches(sequences, length):
+            first_kept = max(begin, length - kept)
+            output = self._compute(
+                [sequences[row] for row in chosen],
+                [positions[row] + begin for row in chosen],
+                tokens[chosen, begin:end],
+                None if hidden is None else hidden[chosen, begin:end],
+                max(end - first_kept, 0),
+            )
+            if output is not None:
+                place = first_kept - (length - kept)
+                result[chosen, place : place + end - first_kept] = output.reshape(len(chosen), end - first_kept, -1)
+        return result.reshape(-1, self._vocab_size) if layers.is_last else result
+
+    def _micro_batches(self, sequences: Sequence[int], length: int) -> Iterator[tuple[list[int], int, int]]:
+        """Rows and their range of tokens, such that llama.cpp computes each with one graph and keeps the order."""
+        groups: list[list[int]] = []
+        for row in sorted(range(len(sequences)), key=sequences.__getitem__):
+            fits = groups and (len(groups[-1]) + 1) * length <= self._most_tokens
+            if fits and (self._takes_any_order or sequences[groups[-1][-1]] + 1 == sequences[row]):
+                groups[-1].append(row)
+            else:
+                groups.append([row])
+        for group in groups:
+            for begin in range(0, length, self._most_tokens):
+                yield group, begin, min(begin + self._most_tokens, length)
+
+    def _compute(
+        self,
+        sequences: list[int],
+        positions: list[int],
+        tokens: NDArray[np.int32],
+        hidden: NDArray[np.float32] | None,
+        kept: int,
+    ) -> NDArray[np.float32] | None:
+        """The hidden states or logits of each row's last `kept` tokens, if any. They are valid until the next call."""
+        layers, (rows, length) = self._layers, tokens.shape
+        ids = np.ascontiguousarray(tokens, np.int32).reshape(-1)
+        if self._cut:
+            self._cut.feed(ids, hidden)
+        if not layers.slice.has_vocabulary:
+            ids = np.zeros_like(ids)
+        at = (np.array(positions, np.int32)[:, None] + np.arange(length, dtype=np.int32)).reshape(-1)
+        owners = np.array(sequences, np.int32).repeat(length)
+        owner_lists = np.arange(ids.size, dtype=np.uintp) * owners.itemsize + owners.ctypes.data
+        owner_counts = np.ones(ids.size, np.int32)
+        # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes those logits cheap.
+        wanted = np.zeros((rows, length), np.int8)
+        if layers.is_last or not layers.slice.has_vocabulary:
+            wanted[:, length - kept :] = 1
+        arrays = (ids, None, at, owner_counts, owner_lists, wanted)
+        batch = _Batch(ids.size, *(None if array is None else array.ctypes.data for array in arrays))
+        code = lc.llama_decode(self.context, lc.llama_batch.from_buffer(batch))
+        if code == _NO_SLOT:
+            raise CacheFull(f"llama.cpp has no room for {ids.size} more tokens in its KV cache")
+        if code:
+            raise failure(f"llama.cpp failed to compute a batch of {ids.size} tokens")
+        lc.llama_synchronize(self.context)
+        if self._cut:
+            self._cut.check(ids.size)
+            if not layers.is_last:
+                return self._cut.output()
+        return (
+            np.ctypeslib.as_array(lc.llama_get_logits(self.context), (rows * kept, self._vocab_size)) if kept else None
+        )
+
+
+class _Batch(ctypes.Structure):
+    """`llama_batch` with plain addresses. Filling it from arrays saves three calls for each token."""
+
+    _fields_ = (
+        ("n_tokens", ctypes.c_int32),
+        *((name, ctypes.c_void_p) for name in ("token", "embd", "pos", "n_seq_id", "seq_id", "logits")),
+    )

@@ -1,0 +1,164 @@
+"""Lets llama.cpp load a slice as a GGUF file that exists only while it is read.
+
+    | generated header | stored tensors, read from the model's files | zeros | mapped and absent tensors |
+
+llama.cpp reads the first three parts into its own buffers, so it chooses devices and repacks weights as for any file. The tensors
+of the last part get a buffer type of ours, which gives them a place in a memory map. They have no names while the others are
+loaded, so llama.cpp skips them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import re
+import struct
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from itertools import accumulate, count, takewhile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.ggml import POINTER
+from meshinfer.engine.llama.library import lc
+from meshinfer.engine.llama.slices import Content, Slice
+from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufTensor, GgufValueType
+from meshinfer.system import c_streams
+
+_ALIGNMENT = 32
+_NO_MEMORY_MAP, _NOT_LAZY = 0, 0
+"""Of `llama_load_mode` and `llama_lazy_mode`."""
+_OUTSIDE = (Content.MAPPED, Content.ABSENT)
+
+
+def _padded(size: int) -> int:
+    return -(-size // _ALIGNMENT) * _ALIGNMENT
+
+
+def _encoded(value: Any, *types: GgufValueType) -> bytes:
+    if types[0] == GgufValueType.STRING:
+        return struct.pack("<Q", len(value.encode())) + value.encode()
+    if types[0] == GgufValueType.ARRAY:
+        return struct.pack("<IQ", types[1], len(value)) + b"".join(_encoded(each, *types[1:]) for each in value)
+    return struct.pack(SCALAR_FORMATS[types[0]], value)
+
+
+class SliceFile:
+    """The bytes of a slice. `on_read` gets the length of each read from the model's files."""
+
+    def __init__(self, layers: Slice, on_read: Callable[[int], None] = lambda _: None) -> None:
+        self._on_read = on_read
+        self._tensors = sorted(layers.tensors, key=lambda each: (each[1] is not Content.STORED, each[1] in _OUTSIDE))
+        offsets = [0, *accumulate(_padded(tensor.size_bytes) for tensor, _ in self._tensors)]
+        parts = [b"GGUF", struct.pack("<IQQ", 3, len(self._tensors), len(layers.metadata))]
+        for key, (value, types) in layers.metadata.items():
+            parts += [_encoded(key, GgufValueType.STRING), struct.pack("<I", types[0]), _encoded(value, *types)]
+        for (tensor, _), offset in zip(self._tensors, offsets, strict=False):
+            axes = len(tensor.shape)
+            parts.append(_encoded(tensor.name, GgufValueType.STRING))
+            parts.append(struct.pack(f"<I{axes}QIQ", axes, *reversed(tensor.shape), tensor.type, offset))
+        header = b"".join(parts)
+        self._header = header.ljust(_padded(len(header)), b"\0")
+        self._offsets = [len(self._header) + offset for offset in offsets]
+        self.size_bytes = self._offsets[-1]
+        self.read_bytes = self._offsets[sum(content is Content.STORED for _, content in self._tensors)]
+        """The rest are zeros."""
+
+    def read(self, offset: int, buffer: memoryview) -> int:
+        """A `c_streams.Reader`. It reads no further than the end of a tensor."""
+        if offset < len(self._header):
+            data = self._header[offset : offset + len(buffer)]
+        else:
+            number = bisect_right(self._offsets, offset) - 1
+            tensor, skipped = self._tensors[number][0], offset - self._offsets[number]
+            if skipped < tensor.size_bytes:
+                part = buffer[: tensor.size_bytes - skipped]
+                read_stored(tensor, part, skipped)
+                self._on_read(len(part))
+                return len(part)
+            data = bytes(min(self._offsets[number + 1] - offset, len(buffer)))
+        buffer[: len(data)] = data
+        return len(data)
+
+
+def read_stored(tensor: GgufTensor, buffer: memoryview, skipped: int = 0) -> None:
+    """Fill `buffer` with a tensor's bytes after the first `skipped` ones."""
+    with tensor.file.open("rb") as file:
+        file.seek(tensor.offset + skipped)
+        if file.readinto(buffer) != len(buffer):
+            raise CorruptModel(f"{tensor.file} ends inside a tensor", do="fetch the model again")
+
+
+_GetName = ctypes.CFUNCTYPE(POINTER, POINTER)
+_Allocate = ctypes.CFUNCTYPE(POINTER, POINTER, ctypes.POINTER(POINTER), ctypes.c_int)
+_NAME = ctypes.create_string_buffer(b"CPU_Mapped")
+
+
+class _BufferType(ctypes.Structure):
+    """`ggml_backend_buffer_type`. Loading calls only two of its functions."""
+
+    _fields_ = (("get_name", _GetName), ("alloc_buffer", POINTER), ("alloc_buffer_n", _Allocate), ("rest", POINTER * 7))
+
+
+class _OutsideTensors:
+    """Gives memory to mapped and absent tensors. All absent ones share pages that are never written."""
+
+    def __init__(self, tensors: Iterable[tuple[GgufTensor, Content]], resources: ExitStack) -> None:
+        outside = [(tensor, content) for tensor, content in tensors if content in _OUTSIDE]
+        absent_bytes = max((tensor.size_bytes for tensor, content in outside if content is Content.ABSENT), default=1)
+        zeros = self._buffer(mmap.mmap(-1, absent_bytes, access=mmap.ACCESS_COPY), resources)
+        files: dict[Path, tuple[int, int]] = {}
+        self._places: dict[bytes, tuple[int, int]] = {}
+        for tensor, content in outside:
+            if content is Content.MAPPED and tensor.file not in files:
+                with tensor.file.open("rb") as file:
+                    files[tensor.file] = self._buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), resources)
+            buffer, address = files[tensor.file] if content is Content.MAPPED else zeros
+            self._places[tensor.name.encode()] = buffer, address + tensor.offset * (content is Content.MAPPED)
+        self._zeros, self._names = zeros[1], dict[int, bytes]()
+        self.pattern = b"^(" + b"|".join(map(re.escape, self._places)) + b")$"
+        self.type = _BufferType(_GetName(lambda _: ctypes.addressof(_NAME)), None, _Allocate(self._allocate))
+
+    @staticmethod
+    def _buffer(memory: mmap.mmap, resources: ExitStack) -> tuple[int, int]:
+        resources.enter_context(memory)
+        address = np.frombuffer(memory, np.uint8).ctypes.data
+        buffer = ggml.host_buffer(address, len(memory), holds_weights=True)
+        resources.callback(ggml.free_buffer, buffer)
+        return buffer, address
+
+    def _allocate(self, _type: int, tensors: Any, number: int) -> int:
+        for address in tensors[:number]:
+            tensor = ggml.Tensor.from_address(address)
+            ggml.bind(address, *self._places[tensor.name])
+            self._names[address], tensor.name = tensor.name, b""
+        return ggml.host_buffer(self._zeros, 0)  # the model wants one, and frees it
+
+    def restore_names(self) -> None:
+        for address, name in self._names.items():
+            ggml.Tensor.from_address(address).name = name
+
+
+def load_slice(
+    layers: Slice, parameters: Any, directory: Path, resources: ExitStack, on_read: Callable[[int], None]
+) -> int | None:
+    """The `llama_model`, or None if llama.cpp fails. Close `resources` after the model is freed."""
+    outside = _OutsideTensors(layers.tensors, resources)
+    pattern = ctypes.create_string_buffer(outside.pattern)
+    given = ctypes.cast(parameters.tensor_buft_overrides, ctypes.POINTER(POINTER))
+    further = list(takewhile(bool, (given[index] for index in count()))) if given else []
+    overrides = (POINTER * (len(further) + 4))(ctypes.addressof(pattern), ctypes.addressof(outside.type), *further)
+    resources.callback(lambda: (outside, pattern, overrides))  # the model keeps pointers to them
+    parameters.tensor_buft_overrides = ctypes.addressof(overrides)
+    parameters.load_mode, parameters.lazy_mode, parameters.use_extra_bufts = _NO_MEMORY_MAP, _NOT_LAZY, True
+    file = SliceFile(layers, on_read)
+    with c_streams.c_stream(file.read, file.read_bytes, file.size_bytes, directory) as stream:
+        model = lc.llama_model_load_from_file_ptr(stream, parameters)
+    if model:
+        outside.restore_names()
+    return model
