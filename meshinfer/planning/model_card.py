@@ -167,6 +167,8 @@ class ModelCard:
     """The head in its files, or the separate one with which it is to be placed (`with_draft`)."""
     engines: Annotated[tuple[EngineCard, ...], sized(0, 8)] = ()
     """The engines that run it; the other fields describe it for the first one. Empty: MLX alone, with `cut_points`."""
+    mixes_engines: bool = False
+    """Whether the stages of one pipeline may have different engines, at cut points that both have."""
 
     @property
     def engine_names(self) -> tuple[str, ...]:
