@@ -65,6 +65,25 @@ def descriptor_path(descriptor: int) -> Path:
     return Path(f"/dev/fd/{descriptor}")
 
 
+def redirect_descriptor(opened: Path, target: Path, *, besides: int) -> None:
+    """Let the descriptor with which a library of this process reads `opened` read `target` instead. `besides` is our own.
+
+    Raises:
+        OSError: `opened` is not open, or `target` cannot be opened.
+    """
+    wanted = opened.stat()
+    for descriptor in {int(path.name) for path in Path("/dev/fd").iterdir()} - {besides}:
+        try:
+            found = os.fstat(descriptor)
+        except OSError:
+            continue  # closed since it was listed
+        if os.path.samestat(found, wanted):
+            with target.open("rb") as file:
+                os.dup2(file.fileno(), descriptor, inheritable=False)
+            return
+    raise OSError(f"{opened} is not open")
+
+
 def read_into_at(descriptor: int, offset: int, buffer: memoryview) -> bool:
     """Fill `buffer` from `offset`. Returns False if the file ends too early."""
     done = 0

@@ -35,6 +35,7 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import KIB
 from meshinfer.engine.mlx.gguf.layers import BlockLayer
+from meshinfer.engine.mlx.gguf.weights import rope_arrays
 from meshinfer.engine.mlx.headers import checked_weight_files
 from meshinfer.engine.mlx.kv_format import knows_formats
 from meshinfer.engine.mlx.loader import names_by_layer, open_model, parameters_of, parameters_read_by, vocabulary_of
@@ -87,7 +88,7 @@ def describe_with_uses(
     """Compute the card of the model in `directory`, and which seats need each tensor of its files.
 
     Args:
-        directory: contains config.json and safetensors files.
+        directory: contains config.json, and safetensors or GGUF files.
         model_id: id for the card.
         digest: that of the files, if it is known. Then their tensors may be missing.
 
@@ -286,7 +287,7 @@ def _groups(model: nn.Module, shares: _Shares) -> list[tuple[int, Iterable[mx.ar
     # Such a step also computes what comes before that choice, so that its graph no longer shows who reads the embedding.
     known = {id(array) for _, group in (*layers, *outside) for array in group}
     rest = [array for array in parameters_of(model).values() if id(array) not in known]
-    return [*layers, *outside, (EVERY, rest)]
+    return [*layers, *outside, (EVERY, [*rest, *rope_arrays(model)])]
 
 
 def _conversions(model: nn.Module) -> dict[int, tuple[int, int]]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.config import plain_text
 from meshinfer.models.formats.filenames import CONFIG, WEIGHTS_PATTERN, is_weights
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.weight_files import WeightFiles, find_weight_files
 
 
@@ -34,8 +35,9 @@ def checked_weights(directory: Path) -> WeightFiles:
 
 def checked_weight_files(directory: Path) -> tuple[Path, ...]:
     """As `checked_weights`, but returns every tensor file in `directory`, sorted by name: a model's digest covers all."""
-    checked_weights(directory)
-    return tuple(sorted(directory.glob(WEIGHTS_PATTERN)))
+    if not (gguf := stored_gguf(directory)):  # GGUF headers are checked whenever they are read
+        checked_weights(directory)
+    return tuple(sorted({*gguf, *directory.glob(WEIGHTS_PATTERN)}))
 
 
 @contextmanager

@@ -1,8 +1,8 @@
 """Loads a seat: builds the whole model with lazy parameters, then reads only those that its layers need.
 
 1. `engine.mlx.headers` checks the headers of all tensor files before MLX opens one.
-2. mlx-lm builds the model with lazy parameters. Where a GGUF file's blocks are stored, its layers become those of
-   `engine.mlx.gguf.layers`, and without the CPU kernels MLX's own. An adapter is applied (`engine.mlx.adapters`).
+2. mlx-lm builds the model with lazy parameters. A GGUF file is read in place (`engine.mlx.gguf.weights`). Layers with its
+   blocks become those of `engine.mlx.gguf.layers`, and without the CPU kernels MLX's own. An adapter is applied (`engine.mlx.adapters`).
 3. On a CPU, activations become float32 (`engine.mlx.cpu.float32`). Without the CPU kernels, float parameters and
    quantisation scales become float32 too, lazily.
 4. The model becomes a `Stage`. The graph of one step tells which parameters it reads (`engine.mlx.graph`): those of its
@@ -19,8 +19,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Collection, Mapping
-from contextlib import redirect_stdout
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -36,6 +36,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without_unused
+from meshinfer.engine.mlx.gguf.weights import rope_arrays, set_weights
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.headers import checked_weights, directory_with
 from meshinfer.engine.mlx.memory import reporting_out_of_memory, wire_weights
@@ -45,6 +46,7 @@ from meshinfer.engine.mlx.tensor_group import TensorGroup, shard
 from meshinfer.engine.mlx.tensor_uses import (
     FileTensor,
     PartialFiles,
+    gguf_tensors,
     recorded_tensors,
     tensors_behind,
     unchanged_tensors,
@@ -54,7 +56,8 @@ from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, missing_shards
-from meshinfer.models.formats.gguf_mlx import BLOCKS
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_refusal
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
 from meshinfer.models.formats.runnable import check_config
@@ -137,10 +140,10 @@ def load_seat(
     read = parameters_read_by(stage) if rank == 0 else _parameters_of_states(stage)
     # Models that choose experts in Python, such as dbrx, read more parameters of their layers when they need them.
     needed = _by_layer(model, read | _of_own_layers(stage))
-    files = None
+    files, rope = None, rope_arrays(model)
     if is_part:
         own_parts = {unchanged[path]: division for path, division in divided.items() if path in unchanged}
-        groups = [group.values() for group in needed]
+        groups = [[*group.values(), *rope] for group in needed]
         files = PartialFiles(directory, tensors, groups, still_come, own_parts, rank, ranks)
     by_layer = [[array for name, array in group.items() if name in read] for group in needed]
     sources = _sources(as_stored, by_layer)
@@ -162,6 +165,7 @@ def load_seat(
         wire_weights()
         loaded += size
         progress(loaded, total, following)
+    _read(directory, rope)
     stage.kv_format = kv_format
     if not computes_float32:
         _warm_up(stage, lambda: progress(total, total, 0))
@@ -184,14 +188,17 @@ def open_model(directory: Path) -> tuple[nn.Module, dict[str, Any]]:
     config = read_json(directory / CONFIG)
     names = [path.name for path in directory.iterdir()]
     check_code(config, called(directory), names, trusts_code=is_trusted(directory))
-    _check_config(directory, config, names)
-    weights = checked_weights(directory)
-    try:
-        model, config = _build(directory, weights.files)
-    except CorruptModel:
-        if not weights.additional:
-            raise
-        model, config = _build(directory, weights.all)
+    if files := stored_gguf(directory):
+        model = _build_from_gguf(directory, files, config)
+    else:
+        _check_config(directory, config, names)
+        weights = checked_weights(directory)
+        try:
+            model, config = _build(directory, weights.files)
+        except CorruptModel:
+            if not weights.additional:
+                raise
+            model, config = _build(directory, weights.all)
     if ADAPTER in config:
         apply_adapter(model, directory, config)
     return model, config
@@ -263,9 +270,26 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def _build(directory: Path, weights: Collection[str]) -> tuple[nn.Module, dict[str, Any]]:
+    with _reporting_misfits(directory, weights), directory_with(directory, set(weights) - {STORED_ADAPTER}) as chosen:
+        return _load(directory, chosen, strict=True)
+
+
+def _build_from_gguf(directory: Path, files: Sequence[Path], config: dict[str, Any]) -> nn.Module:
+    header = read_model_header(files, vocabulary=False)
+    architecture = architecture_of(header.metadata)
+    if (refusal := mlx_refusal(header)) or architecture is None:
+        raise BadInput(refusal, do="load it with `--engine llama`")
+    with _reporting_misfits(directory, ()):
+        build, arguments_class = model_classes(config)
+        model = build(arguments_class.from_dict(config))
+        set_weights(model, architecture, gguf_tensors(header))
+    return model
+
+
+@contextmanager
+def _reporting_misfits(directory: Path, weights: Collection[str]) -> Generator[None]:
     try:
-        with directory_with(directory, set(weights) - {STORED_ADAPTER}) as chosen:
-            return _load(directory, chosen, strict=True)
+        yield
     except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError) as error:
         # If config and tensors do not match, mlx-lm's model code fails with any of these.
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:400]}"

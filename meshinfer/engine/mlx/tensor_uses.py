@@ -19,8 +19,11 @@ import mlx.core as mx
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.threads import pause
+from meshinfer.engine.mlx.gguf.weights import lazy_tensors
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.tensor_group import Division
+from meshinfer.models.formats import gguf
+from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.formats.safetensors import read_header, read_tensor_headers
 from meshinfer.models.pieces import UNUSED, joined
 from meshinfer.models.stored_pieces import StoredRanges, read_stored_ranges
@@ -31,31 +34,49 @@ LOOK_SECONDS = 0.2
 """Interval at which the engine looks for tensors that are still being fetched."""
 _TENSORS_PER_GRAPH = 700
 """With one root for each of up to 300 layers, this stays below MLX's limit for named arrays."""
+_recorders: list[Callable[[Path, dict[str, mx.array]], None]] = []
+"""Those of the open `recorded_tensors` contexts."""
 
 
 @contextmanager
 def recorded_tensors(as_stored: dict[FileTensor, mx.array] | None = None) -> Generator[dict[FileTensor, mx.array]]:
-    """Records the tensors that `mx.load` reads from files while this context is open, as lazy arrays.
+    """Records the tensors that `mx.load` and `gguf_tensors` read from files while this context is open, as lazy arrays.
 
     `as_stored` gets them before grouped ones are rearranged: evaluating those arrays only reads files.
     """
     found: dict[FileTensor, mx.array] = {}
     load: Any = mx.load
 
+    def record(path: Path, loaded: dict[str, mx.array]) -> None:
+        if as_stored is not None:
+            as_stored.update({(path.name, name): array for name, array in loaded.items()})
+        loaded |= _ungrouped(path, loaded)
+        found.update({(path.name, name): array for name, array in loaded.items()})
+
     def recording(file: Any, *arguments: Any, **options: Any) -> Any:
         loaded = load(file, *arguments, **options)
         if isinstance(loaded, dict):
-            if as_stored is not None:
-                as_stored.update({(Path(str(file)).name, name): array for name, array in loaded.items()})
-            loaded |= _ungrouped(Path(str(file)), loaded)
-            found.update({(Path(str(file)).name, name): array for name, array in loaded.items()})
+            record(Path(str(file)), loaded)
         return loaded
 
     mx.load = recording
+    _recorders.append(record)
     try:
         yield found
     finally:
+        _recorders.pop()
         mx.load = load
+
+
+def gguf_tensors(header: gguf.GgufHeader) -> dict[str, mx.array]:
+    """The tensors of a model's GGUF files, as lazy arrays by GGUF's names."""
+    arrays: dict[str, mx.array] = {}
+    for file in sorted(set(header.files.values())):
+        loaded = lazy_tensors([tensor for tensor in header.tensors.values() if tensor.file == file])
+        for record in _recorders:
+            record(file, loaded)
+        arrays |= loaded
+    return arrays
 
 
 def _ungrouped(path: Path, loaded: Mapping[str, mx.array]) -> dict[str, mx.array]:
@@ -74,6 +95,10 @@ def _ungrouped(path: Path, loaded: Mapping[str, mx.array]) -> dict[str, mx.array
 
 def tensor_places(path: Path) -> Iterator[tuple[str, int, int]]:
     """Name, begin and end of each tensor in a file."""
+    if is_gguf_weights(path.name):
+        tensors = gguf.read_header(path, vocabulary=False).tensors.values()
+        yield from ((tensor.name, tensor.offset, tensor.end) for tensor in tensors)
+        return
     start = 8 + len(read_header(path)[1])
     for tensor in read_tensor_headers(path):
         yield tensor.name, start + tensor.begin, start + tensor.end

@@ -85,6 +85,10 @@ class Architecture:
     layer_tensors: frozenset[str] = _DENSE
     """What each layer has, by GGUF's names."""
 
+    def is_shifted(self, gguf_name: str) -> bool:
+        """Whether mlx-lm adds 1 to this tensor."""
+        return self.has_shifted_norms and gguf_name.endswith("norm.weight")
+
     def tensor_name(self, gguf_name: str) -> str:
         """mlx-lm's name of a tensor.
 
@@ -132,7 +136,7 @@ def _gemma(metadata: Metadata, kind: str, largest: int) -> dict[str, Any]:
     width = integer(metadata, f"{kind}.embedding_length") // integer(metadata, f"{kind}.attention.head_count")
     is_largest = integer(metadata, f"{kind}.block_count") == largest
     return {
-        "query_pre_attn_scalar": width if is_largest else integer(metadata, f"{kind}.attention.key_length"),
+        "query_pre_attn_scalar": width if is_largest else integer(metadata, f"{kind}.attention.key_length", width),
         "hidden_act": "gelu_pytorch_tanh",
         "sliding_window": integer(metadata, f"{kind}.attention.sliding_window", 4096),
     }

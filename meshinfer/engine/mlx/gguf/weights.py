@@ -1,0 +1,105 @@
+"""Reads the tensors of a stored GGUF file in place, as lazy arrays under mlx-lm's names.
+
+MLX reads lazily only from safetensors files: it parses the header, keeps the file open, and reads a tensor when its array is
+evaluated. So it opens a stand-in, an empty sparse file with a safetensors header that has the offsets of the GGUF file. Then its
+descriptor is redirected to the GGUF file. MLX's own GGUF reader would convert all tensors at once.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+
+from meshinfer.models.formats.gguf import TENSOR_TYPES, GgufTensor
+from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, Architecture
+from meshinfer.system.files import redirect_descriptor
+
+_load: Any = mx.load
+"""`engine.mlx.tensor_uses` replaces `mx.load` to record a model's files. A stand-in is none of them."""
+
+
+def lazy_tensors(tensors: Sequence[GgufTensor]) -> dict[str, mx.array]:
+    """The arrays of these tensors of one file, by GGUF's names. Quantised blocks are rows of bytes."""
+    arrays: dict[str, mx.array] = {}
+    rest = sorted(tensors, key=attrgetter("offset"))
+    while rest:
+        # The stand-in's header must end before its first tensor. Later parts of a split model have little room for it.
+        lengths = accumulate(len(_header([tensor], 0)) for tensor in rest)
+        count = max(1, sum(8 + length <= rest[0].offset for length in lengths))
+        arrays |= _through_stand_in(rest[:count])
+        rest = rest[count:]
+    return arrays
+
+
+def _through_stand_in(tensors: Sequence[GgufTensor]) -> dict[str, mx.array]:
+    length = len(_header(tensors, 0))
+    with tempfile.NamedTemporaryFile(prefix="meshinfer-weights-", suffix=".safetensors") as stand_in:
+        stand_in.write(length.to_bytes(8, "little") + _header(tensors, 8 + length).ljust(length))
+        stand_in.truncate(max(tensor.end for tensor in tensors))
+        stand_in.flush()
+        arrays = _load(stand_in.name)
+        redirect_descriptor(Path(stand_in.name), tensors[0].file, besides=stand_in.fileno())
+    return arrays
+
+
+def _header(tensors: Sequence[GgufTensor], start: int) -> bytes:
+    """A safetensors header, for data that begins at byte `start`."""
+    entries: dict[str, Any] = {}
+    for tensor in tensors:
+        dtype, per_block, block_bytes = TENSOR_TYPES[tensor.type]
+        shape = tensor.shape
+        if per_block > 1:
+            dtype, shape = "U8", (*shape[:-1], shape[-1] // per_block * block_bytes)
+        offsets = tensor.offset - start, tensor.end - start
+        entries[tensor.name] = {"dtype": dtype, "shape": shape, "data_offsets": offsets}
+    return json.dumps(entries, separators=(",", ":")).encode()
+
+
+def set_weights(model: Any, architecture: Architecture, arrays: Mapping[str, mx.array]) -> None:
+    """Give a new model of mlx-lm the tensors of its GGUF files, which have GGUF's names.
+
+    Raises:
+        ValueError: their names or shapes do not fit.
+    """
+    weights = {
+        architecture.tensor_name(name): array - 1 if architecture.is_shifted(name) else array
+        for name, array in arrays.items()
+        if name != ROPE_FACTORS
+    }
+    model.load_weights(list(model.sanitize(weights).items()))
+    if (factors := arrays.get(ROPE_FACTORS)) is not None:
+        stretched = _StretchedRope(model.layers[0].self_attn.rope, factors)
+        for layer in model.layers:
+            layer.self_attn.rope = stretched
+    model.eval()
+
+
+def rope_arrays(model: nn.Module) -> list[mx.array]:
+    """What all layers read from the file besides parameters. As parameters, a GPU would round them to 16 bits."""
+    return [module.wavelengths for module in model.modules() if isinstance(module, _StretchedRope)][:1]
+
+
+class _StretchedRope(nn.Module):
+    """A rotary embedding with a factor for each wavelength, as in Llama 3.1 and later."""
+
+    def __init__(self, plain: nn.RoPE, factors: mx.array) -> None:
+        super().__init__()
+        self.dims, self.traditional = plain.dims, plain.traditional
+        self._freqs = plain.base ** (mx.arange(0, plain.dims, 2) / plain.dims) * factors.reshape(plain.dims // 2)
+
+    @property
+    def wavelengths(self) -> mx.array:
+        return self._freqs
+
+    def __call__(self, x: mx.array, offset: int | mx.array = 0) -> mx.array:
+        return mx.fast.rope(
+            x, self.dims, traditional=self.traditional, base=None, scale=1.0, offset=offset, freqs=self._freqs
+        )
