@@ -168,7 +168,7 @@ RENAMED = {
     "engine.gguf_architectures": "models.formats.gguf_mlx",
     "engine.gguf_blocks": "engine.mlx.gguf.blocks",
     "engine.gguf_tensors": "engine.mlx.gguf.tensors",
-    "engine.gguf_tokenizer": "engine.mlx.gguf.tokenizer",
+    "engine.gguf_tokenizer": "text.gguf.tokenizer",
     "engine.graph": "engine.mlx.graph",
     "engine.headers": "engine.mlx.headers",
     "engine.loader": "engine.mlx.loader",

@@ -16,6 +16,9 @@ from string import Template
 
 from meshinfer.models.formats.extras import VLM, installed_extras
 
+DEEPSEEK_TYPES = ("deepseek_v4", "deepseek_v41", "deepseek4", "deepseek41")
+"""As in config.json, and as GGUF names these architectures."""
+
 _SOURCE = Template("""\
 {%- set thinks = enable_thinking if enable_thinking is defined else thinking | default(true) -%}
 {%- set system = '<｜System｜>' if $is_v41 else '' -%}
@@ -74,9 +77,9 @@ _TOOLS = Template("""\
 
 def deepseek_template(model_type: str) -> str:
     """The Jinja program for models of this type; empty for other types."""
-    if model_type not in ("deepseek_v4", "deepseek_v41"):
+    if model_type not in DEEPSEEK_TYPES:
         return ""
-    is_v41 = model_type == "deepseek_v41"
+    is_v41 = model_type.endswith("41")
     space, calls, tools = " " if is_v41 else "", " calls" if is_v41 else "tool_calls", ""
     if instructions := _tool_instructions():
         for old, new in (("tool_calls", calls), ("invoke", f"{space}invoke"), ("parameter", f"{space}parameter")):

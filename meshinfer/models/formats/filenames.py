@@ -14,6 +14,8 @@ from pathlib import Path
 
 CONFIG = "config.json"
 TOKENIZER = "tokenizer.json"
+GGUF_VOCABULARY = "tokenizer.gguf"
+"""The vocabulary of a GGUF model, without tensors (`text.gguf.files`)."""
 WEIGHTS_INDEX = "model.safetensors.index.json"
 MANIFEST = "meshinfer.json"
 

@@ -13,11 +13,11 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoTokenizer
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.engine.mlx.gguf.tokenizer import tokenizer_of
 from meshinfer.engine.mlx.slow_tokenizer import build_tokenizer
 from meshinfer.models.manifest import text_files
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.text.gguf.tokenizer import tokenizer_of
 from meshinfer.text.model import TextModel
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
 
@@ -22,22 +21,16 @@ import mlx.core as mx
 
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.gguf.tensors import GgufTensors
-from meshinfer.engine.mlx.gguf.tokenizer import CONTROL_TOKEN, tokenizer_of
 from meshinfer.models.formats.gguf import gguf_parts, joined_headers, read_header
-from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, BLOCKS, ROPE_FACTORS, architecture_of, integer, mlx_config
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, BLOCKS, ROPE_FACTORS, architecture_of, mlx_config
 from meshinfer.system.files import sync
+from meshinfer.text.gguf.files import write_text_files
 
 SUPPORTED_ARCHITECTURES = tuple(ARCHITECTURES)
 """By GGUF's names."""
 
 _LLAMA_3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 """The same for all models since Llama 3.1. GGUF files contain the factors that follow from it, one per frequency."""
-
-_ENDS_OF_TURN = frozenset((
-    "<|eot_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|eom_id|>", "<end_of_turn>", "<|end_of_text|>",
-    "<|eot|>", "<|eom|>", "<EOT>", "_<EOT>", "< EOT >", "<|END_OF_TURN_TOKEN|>", "<end_of_utterance>",
-))  # fmt: skip
-"""Control tokens at which llama.cpp ends an answer too, because many files name only one end."""
 
 
 def convert_gguf(
@@ -67,7 +60,7 @@ def convert_gguf(
     config = mlx_config(header)
     architecture = architecture_of(header.metadata)
     assert architecture is not None
-    tokenizer = tokenizer_of(header.metadata)
+    write_text_files(header, target, for_mlx_lm=True)
     tensors = GgufTensors(parts, headers, architecture, keep_blocks)
     del config[BLOCKS]
     config |= tensors.settings()
@@ -81,9 +74,6 @@ def convert_gguf(
         "weight_map": dict.fromkeys(sorted(tensors.converted), file.name),
     }
     _write(target / "model.safetensors.index.json", json.dumps(index, indent=1))
-    _write(target / "tokenizer.json", tokenizer.to_str())
-    _write(target / "tokenizer_config.json", json.dumps(_tokenizer_config(header.metadata), indent=2))
-    _write(target / "generation_config.json", json.dumps(_generation_config(header.metadata), indent=2))
     if not only_headers:  # after all that can fail, because it may take the source
         tensors.write(file, only_header=False, take_source=take_source)
     # The config comes last, because a directory without it does not count as a model.
@@ -117,54 +107,6 @@ def _rope_scaling(factors: mx.array, theta: float, head_dim: int) -> dict[str, A
             do="take the model as an mlx-lm or Hugging Face directory instead",
         )
     return settings
-
-
-# --- the tokenizer --------------------------------------------------------------------------------
-
-
-def _control_tokens(metadata: Mapping[str, Any]) -> dict[str, int]:
-    """The ids of the control tokens, by their texts."""
-    pairs = zip(metadata["tokenizer.ggml.tokens"], metadata.get("tokenizer.ggml.token_type", []), strict=False)
-    return {text: index for index, (text, kind) in enumerate(pairs) if kind == CONTROL_TOKEN}
-
-
-def _tokenizer_config(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    kind, tokens = metadata["general.architecture"], metadata["tokenizer.ggml.tokens"]
-
-    def token(name: str) -> str | None:
-        index = metadata.get(f"tokenizer.ggml.{name}_token_id")
-        return tokens[index] if isinstance(index, int) and 0 <= index < len(tokens) else None
-
-    return {
-        "tokenizer_class": "PreTrainedTokenizerFast",
-        "model_max_length": integer(metadata, f"{kind}.context_length"),
-        "bos_token": token("bos"),
-        "eos_token": token("eos"),
-        "unk_token": token("unknown"),
-        "pad_token": token("padding"),
-        "clean_up_tokenization_spaces": False,
-        "add_prefix_space": False,
-        "additional_special_tokens": list(_control_tokens(metadata)),
-        "chat_template": _chat_templates(metadata),
-    }
-
-
-def _chat_templates(metadata: Mapping[str, Any]) -> str | list[dict[str, str]] | None:
-    """The template, or all of them by name if there are several."""
-    prefix = "tokenizer.chat_template"
-    named = {key.removeprefix(f"{prefix}."): text for key, text in metadata.items() if key.startswith(f"{prefix}.")}
-    default = metadata.get(prefix)
-    if not named:
-        return default
-    templates = {"default": default, **named} if default else named
-    return [{"name": name, "template": template} for name, template in templates.items()]
-
-
-def _generation_config(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    bos, eos, *others = (metadata.get(f"tokenizer.ggml.{name}_token_id") for name in ("bos", "eos", "eot", "eom"))
-    others += [index for text, index in _control_tokens(metadata).items() if text in _ENDS_OF_TURN]
-    ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
-    return {"bos_token_id": bos, "eos_token_id": ends if len(ends) > 1 else eos}
 
 
 # --- writing --------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Builds a tokenizer from the vocabulary in a GGUF file's metadata. It gives the same tokens as the original one.
+"""Converts the commonest vocabularies of GGUF files, for nodes without llama.cpp. The tokens are those of the original model.
 
 | `tokenizer.ggml.model` | merges                         | spaces and other characters            |
 |------------------------|--------------------------------|----------------------------------------|
@@ -19,7 +19,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 CONTROL_TOKEN = 3
 """Has no text in an answer, and cannot be written by users."""
 _NORMAL_TOKEN = 1
-_USER_TOKEN = 4
+USER_TOKEN = 4
 """Never split, but text like any other: `<think>`, or a row of spaces."""
 
 
@@ -75,6 +75,12 @@ _LIKE_LLAMA_3 = ("llama-bpe", "llama3", "llama-v3", "falcon3", "tekken")
 _LIKE_QWEN_2 = ("qwen2", "deepseek-r1-qwen")
 
 
+def is_convertible(metadata: Mapping[str, Any]) -> bool:
+    """Whether `tokenizer_of` knows this type of tokenizer."""
+    kind = metadata.get("tokenizer.ggml.model")
+    return kind == "llama" or (kind == "gpt2" and str(metadata.get("tokenizer.ggml.pre")) in _PRE_TOKENIZERS)
+
+
 def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
     """The tokenizer that a GGUF file's metadata describes.
 
@@ -84,7 +90,7 @@ def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
     """
     kind, cut = metadata.get("tokenizer.ggml.model"), metadata.get("tokenizer.ggml.pre")
     is_sentencepiece = kind == "llama"
-    if not is_sentencepiece and (kind != "gpt2" or cut not in _PRE_TOKENIZERS):
+    if not is_convertible(metadata):
         raise BadInput(
             f"a tokenizer of type {str(kind)[:40]!r} with the pre-tokenizer {str(cut)[:40]!r}",
             expected=f"type 'llama', or 'gpt2' with one of {', '.join(_PRE_TOKENIZERS)}",
@@ -97,7 +103,7 @@ def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
     tokenizer.add_tokens([
         AddedToken(text, special=kind == CONTROL_TOKEN, normalized=False, rstrip=strips and text not in _STRIP_NOTHING)
         for text, kind in zip(texts, kinds, strict=False)
-        if kind in (CONTROL_TOKEN, _USER_TOKEN)
+        if kind in (CONTROL_TOKEN, USER_TOKEN)
     ])  # fmt: skip
     begins = metadata.get("tokenizer.ggml.add_bos_token", is_sentencepiece or cut in _LIKE_LLAMA_3)
     _add_ends(tokenizer, metadata, texts, begins=begins, ends=metadata.get("tokenizer.ggml.add_eos_token", False))

@@ -1,0 +1,171 @@
+"""Writes the text files of a GGUF model. They are a pure function of its header, with or without llama.cpp.
+
+| file                   | content                                                                                     |
+|------------------------|---------------------------------------------------------------------------------------------|
+| tokenizer.gguf         | the vocabulary, for llama.cpp. An origin has only these files, not the model's own GGUF file |
+| tokenizer.json         | the converted tokenizer; only the added tokens if there is no conversion for it             |
+| tokenizer_config.json  | named tokens and chat templates                                                             |
+| generation_config.json | the tokens that end a completion, suggested sampling                                        |
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import struct
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.models.formats.extras import LLAMA
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
+from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufHeader, GgufValueType
+from meshinfer.system.files import sync
+from meshinfer.text.encoding import without_lone_surrogates
+from meshinfer.text.gguf.templates import chat_templates
+from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_convertible, tokenizer_of
+
+NEEDED_EXTRA = "needed_extra"
+"""A key of tokenizer_config.json: the extra without which the tokenizer cannot be loaded."""
+
+_ENDS_OF_TURN = frozenset((
+    "<|eot_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|eom_id|>", "<end_of_turn>", "<|end_of_text|>",
+    "<|eot|>", "<|eom|>", "<EOT>", "_<EOT>", "< EOT >", "<|END_OF_TURN_TOKEN|>", "<end_of_utterance>",
+))  # fmt: skip
+"""Control tokens that end a completion too, because many files name only one end."""
+_ENDS_OF_MESSAGE = ("<|end|>", "<|eom|>")
+"""In a vocabulary with `<|message|>`, a completion has several messages and continues after these."""
+
+_SAMPLING = {"temp": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p"}
+_SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
+"""The tokens of a file that does not name them."""
+
+
+def needs_llama(metadata: Mapping[str, Any]) -> bool:
+    """Whether only llama.cpp can tokenize for the model with this metadata."""
+    return not is_convertible(metadata)
+
+
+def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = False) -> tuple[str, ...]:
+    """Write the files into `directory`, and return notes for the user. All are on disk (fsync) when this returns.
+
+    Args:
+        header: of the model's GGUF file.
+        directory: exists.
+        for_mlx_lm: write only what mlx-lm reads, and refuse a tokenizer that only llama.cpp knows.
+
+    Raises:
+        BadInput: only with `for_mlx_lm`.
+        CorruptModel: the vocabulary is malformed.
+    """
+    metadata = header.metadata
+    tokens, kinds = _tokens(metadata)
+    readable = {**metadata, "tokenizer.ggml.tokens": tokens}
+    converted = tokenizer_of(readable).to_str() if for_mlx_lm else _converted(readable)
+    control = {
+        text: index for index, (text, kind) in enumerate(zip(tokens, kinds, strict=False)) if kind == CONTROL_TOKEN
+    }
+    templates, notes = chat_templates(readable)
+    named = {name: _token_id(readable, name) for name in ("bos", "eos", "unknown", "padding")}
+    bos, eos, unknown, padding = (None if index is None else tokens[index] for index in named.values())
+    settings = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "model_max_length": header.get("context_length"),
+        "bos_token": bos,
+        "eos_token": eos,
+        "unk_token": unknown,
+        "pad_token": padding,
+        "clean_up_tokenization_spaces": False,
+        "add_prefix_space": False,
+        "additional_special_tokens": list(control),
+        "chat_template": templates,
+        **({} if converted else {NEEDED_EXTRA: LLAMA}),
+    }
+    files = {
+        TOKENIZER: (converted or _added_tokens(tokens, kinds)).encode(),
+        "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
+        "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
+        **({} if for_mlx_lm else {GGUF_VOCABULARY: _vocabulary_file(header)}),
+    }
+    for name, content in files.items():
+        (directory / name).write_bytes(content)
+        sync(directory / name)
+    return notes
+
+
+def _tokens(metadata: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
+    """The texts of the tokens, with U+FFFD for bytes that are not UTF-8, and their types."""
+    is_optional = metadata.get("tokenizer.ggml.model") in ("no_vocab", "none")
+    tokens = metadata.get("tokenizer.ggml.tokens", [] if is_optional else None)
+    kinds = metadata.get("tokenizer.ggml.token_type", [])
+    if not isinstance(tokens, list) or not isinstance(kinds, list) or not all(isinstance(text, str) for text in tokens):
+        raise CorruptModel("the metadata has no list of the tokenizer's tokens", expected="one entry for each")
+    return [text if text.isprintable() else without_lone_surrogates(text) for text in tokens], kinds
+
+
+def _converted(metadata: Mapping[str, Any]) -> str:
+    """The content of tokenizer.json; empty if only llama.cpp can read the vocabulary."""
+    try:
+        return tokenizer_of(metadata).to_str()
+    except Exception:  # noqa: BLE001 - tokenizers raises bare Exception, also for merges that llama.cpp just ignores
+        return ""
+
+
+def _added_tokens(tokens: Sequence[str], kinds: Sequence[Any]) -> str:
+    added = [
+        {"id": index, "content": text, "special": kind == CONTROL_TOKEN}
+        for index, (text, kind) in enumerate(zip(tokens, kinds, strict=False))
+        if kind in (CONTROL_TOKEN, USER_TOKEN)
+    ]
+    return json.dumps({"added_tokens": added})
+
+
+def _token_id(metadata: Mapping[str, Any], name: str) -> int | None:
+    default = _SENTENCEPIECE_IDS.get(name) if metadata.get("tokenizer.ggml.model") == "llama" else None
+    index = metadata.get(f"tokenizer.ggml.{name}_token_id", default)
+    return index if isinstance(index, int) and 0 <= index < len(metadata["tokenizer.ggml.tokens"]) else None
+
+
+def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) -> dict[str, Any]:
+    bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
+    others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
+    if "<|message|>" in metadata["tokenizer.ggml.tokens"]:
+        others = [index for index in others if index not in map(control.get, _ENDS_OF_MESSAGE)]
+    ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
+    suggested = {name: metadata.get(f"general.sampling.{key}") for key, name in _SAMPLING.items()}
+    # The file contains a float32: 0.949999988 stands for 0.95.
+    sampling = {
+        name: round(value, 6)
+        for name, value in suggested.items()
+        if isinstance(value, int | float) and math.isfinite(value)
+    }
+    return {"bos_token_id": bos, "eos_token_id": ends if len(ends) > 1 else next(iter(ends), None), **sampling}
+
+
+def _vocabulary_file(header: GgufHeader) -> bytes:
+    """A GGUF file without tensors. llama.cpp wants an architecture, and recognises some tokenizers by the model's name."""
+    entries = [("general.architecture", "llama", (GgufValueType.STRING,))] + [
+        (key, value, header.value_types[key])
+        for key, value in header.metadata.items()
+        if key.startswith("tokenizer.ggml.") or key == "general.name"
+    ]
+    entries = [entry for entry in entries if GgufValueType.ARRAY not in entry[2][1:]]  # llama.cpp reads no nested ones
+    parts = [b"GGUF", struct.pack("<IQQ", 3, 0, len(entries))]
+    for key, value, kinds in entries:
+        kind, is_array = kinds[-1], kinds[0] == GgufValueType.ARRAY
+        values = value if is_array else [value]
+        parts += _string(key), struct.pack(f"<{len(kinds)}I", *kinds)
+        if is_array:
+            parts.append(struct.pack("<Q", len(values)))
+        if kind == GgufValueType.STRING:
+            parts += map(_string, values)
+        else:
+            parts.append(struct.pack(f"<{len(values)}{SCALAR_FORMATS[kind][1]}", *values))
+    content = b"".join(parts)
+    return content + bytes(-len(content) % 32)
+
+
+def _string(text: str) -> bytes:
+    data = text.encode("utf-8", "surrogateescape")
+    return len(data).to_bytes(8, "little") + data
