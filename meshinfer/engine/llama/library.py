@@ -8,7 +8,7 @@ llama.cpp reports a failure as a null pointer or a code, and its reason only in 
 from __future__ import annotations
 
 import ctypes
-import importlib
+import importlib.util
 import logging
 import os
 import re
@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError, MissingExtra, OutOfMemory
@@ -36,10 +37,19 @@ _ALLOCATION_FAILED = re.compile(
 )
 
 
+def _prefer_own_symbols() -> None:
+    """MLX has another `gguf_get_key`. With its CPU kernels that symbol is global, and llama.cpp would crash in it."""
+    spec, deep = importlib.util.find_spec("llama_cpp"), getattr(os, "RTLD_DEEPBIND", 0)
+    if deep and spec and spec.origin and hasattr(ctypes.CDLL(None), "gguf_get_key"):
+        directory = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
+        ctypes.CDLL(str(directory / "libllama.so"), mode=deep)
+
+
 def _import_binding() -> Any:
     for name, value in _ENVIRONMENT.items():
         os.environ.setdefault(name, value)
     try:
+        _prefer_own_symbols()
         return importlib.import_module("llama_cpp.llama_cpp")
     except ImportError:
         raise MissingExtra("llama.cpp is not installed on this node", do="run `meshinfer engine install`") from None
