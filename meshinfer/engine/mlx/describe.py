@@ -52,7 +52,8 @@ from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG
-from meshinfer.models.formats.gguf_mlx import BLOCKS
+from meshinfer.models.formats.gguf import read_header, stored_gguf
+from meshinfer.models.formats.gguf_mlx import BLOCKS, MIXING
 from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
@@ -112,6 +113,7 @@ def describe_with_uses(
     text = _text_config(config)
     hidden = _integer(text, "hidden_size", "n_embd", "d_model", "hidden_dim", "dim", "model_dim")
     vocabulary = vocabulary_of(model, structure)
+    gguf = stored_gguf(directory)
     card = ModelCard(
         model_id=model_id,
         digest=digest or digest_of(directory, [*files, *code_files(directory)]),
@@ -145,6 +147,9 @@ def describe_with_uses(
         can_speculate=Recurrences.probe(model) is not None,
         revision=CARD_REVISION,
         extra=needed_extra(config),
+        mixes_engines=bool(gguf)
+        and ADAPTER not in config
+        and read_header(gguf[0], vocabulary=False).architecture in MIXING,
     )
     divided = _divided_tensors(model, tensors, card.tensor_degrees)
     sizes = (tensors[tensor].nbytes for tensor in divided if uses[tensor] >= 0)

@@ -22,6 +22,7 @@ import io
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,7 @@ from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPriva
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.engine.mlx.adapters import apply_adapter
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.gguf.gemma2 import WindowedGemma2
 from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without_unused
 from meshinfer.engine.mlx.gguf.weights import rope_arrays, set_weights
 from meshinfer.engine.mlx.graph import LazyGraph
@@ -249,6 +251,8 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     """mlx-lm's classes for a model and its arguments. One that was a GGUF file gets layers for blocks."""
     model_class, arguments_class = _get_classes(config)
     kinds, prefix = config.get(BLOCKS), _PREFIXES.get(str(config.get("model_type")), "")
+    if kinds is not None and config.get("model_type") == "gemma2" and "sliding_window_pattern" in config:
+        model_class = partial(WindowedGemma2, window_tokens=config["sliding_window"])
     if kinds is None and not prefix and config.get("model_type") not in FAMILIES:
         return model_class, arguments_class
 

@@ -144,6 +144,7 @@ def _gemma(metadata: Metadata, kind: str, largest: int) -> dict[str, Any]:
 
 def _gemma2(metadata: Metadata) -> dict[str, Any]:
     return _gemma(metadata, "gemma2", largest=46) | {
+        "sliding_window_pattern": 2,  # earlier releases wrote none, and their stages have no window
         "attn_logit_softcapping": float(metadata.get("gemma2.attn_logit_softcapping", 50.0)),
         "final_logit_softcapping": float(metadata.get("gemma2.final_logit_softcapping", 30.0)),
     }
@@ -235,6 +236,8 @@ _MIXTRAL = Architecture(
     lambda metadata: _mixtral(metadata) | _TRADITIONAL,
     layer_tensors=_SPARSE,
 )
+MIXING = frozenset({"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen3moe"})
+"""Architectures for which a test has shown that MLX and llama.cpp continue each other's hidden states at every cut."""
 _WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gpt-oss": 2}
 """The last layer of each period attends to the whole context."""
 

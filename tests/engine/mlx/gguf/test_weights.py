@@ -51,7 +51,8 @@ def test_a_file_gives_the_card_and_the_logits_of_its_conversion(name: str, tmp_p
     converted.mkdir()
     convert_gguf(stored / "model.gguf", converted, keep_blocks=True)
     (card, uses), (earlier, _) = (describe_with_uses(each, MODEL, "digest") for each in (stored, converted))
-    assert card == replace(earlier, mixes_engines=card.mixes_engines)
+    assert card == replace(earlier, mixes_engines=True)
+    assert not earlier.mixes_engines
     assert uses.keys() == {("model.gguf", each) for each in read_header(stored / "model.gguf").tensors}
     assert all(use.layer == int(tensor.split(".")[1]) for (_, tensor), use in uses.items() if "blk." in tensor)
     for arithmetic in ({}, {"computes_float32": False, "keeps_weights": False}):  # the second is a GPU's
