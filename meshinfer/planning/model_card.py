@@ -104,6 +104,8 @@ class EngineCard:
     """Layers before which this engine can split the model; ascending."""
     why_whole: Annotated[str, sized(0, 300)] = ""
     """Why it has no cut points, as a clause that can follow "because". Empty if it has some."""
+    cache_per_sequence: bool = False
+    """Whether each sequence has a KV cache of the whole pool's size (DeepSeek-V4 in llama.cpp), instead of a share of one."""
 
 
 @dataclass(frozen=True, slots=True)

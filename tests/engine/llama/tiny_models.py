@@ -216,7 +216,11 @@ def _write(
     kind = gguf.GGMLQuantizationType[weight_type]
     for name, values in tensors.items():
         is_matrix = values.ndim > 1 and values.shape[-1] % 32 == 0 and values.dtype == np.float32
-        if is_matrix and name.endswith(".weight") and not re.search("norm|gate_inp|conv|pos|lerp|_ape", name):
+        if (
+            is_matrix
+            and name.endswith(".weight")
+            and not re.search("norm|gate_inp|conv|pos|lerp|_ape|rel_bias|res_query|clip|sink|loop_", name)
+        ):
             writer.add_tensor(name, gguf.quantize(values, kind), raw_dtype=kind)
         else:
             writer.add_tensor(name, values)

@@ -102,7 +102,7 @@ GEMMA4 = {
 }  # fmt: skip
 GEMMA4_EXPERTS = r"_exps|gate_inp|norm_[12]\."
 DEEPSEEK4 = MOE | {
-    "attention.key_length": 96, "attention.value_length": 96, "rope.dimension_count": 32, "expert_gating_func": 4,
+    "attention.key_length": 128, "attention.value_length": 128, "rope.dimension_count": 32, "expert_gating_func": 4,
     "attention.output_group_count": 2, "attention.output_lora_rank": 32, "attention.compress_rope_freq_base": 160000.0,
     "attention.indexer.top_k": 4,
 }  # fmt: skip

@@ -1,0 +1,208 @@
+"""Computes the card of a stored GGUF model from its header. Needs no llama.cpp, so every node can describe and plan.
+
+Weights count as they are in the file. `layer_shapes` gives the caches, and `slices` the legal cuts. A model gets these as cut
+points only if a test has shown equal logits at all of them for its architecture (`models.formats.gguf_architectures`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple, replace
+from math import prod
+from pathlib import Path
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.base.ids import ModelId
+from meshinfer.engine.llama import slices
+from meshinfer.engine.llama.layer_shapes import (
+    BLOCK,
+    LayerShape,
+    has_cache_per_sequence,
+    layer_shapes,
+    number,
+)
+from meshinfer.models.digests import digest_of
+from meshinfer.models.formats.extras import LLAMA
+from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, kind_of, read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_architectures import VERDICTS, llama_refusal
+from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, TensorUse
+from meshinfer.planning.model_card import CARD_REVISION, EngineCard, LayerCard, ModelCard, TensorBytes
+from meshinfer.topology.placement import LLAMA_ENGINE
+
+_FLOAT_KINDS = {"f32": "float32", "f16": "float16", "bf16": "bfloat16"}
+_EXPERTS = re.compile(r"blk\.\d+\.ffn_\w+_exps\.")
+_NOT_MULTIPLIED = re.compile(r"embd|tid2eid|_ape\.|\.vis_|\.bias$")
+"""Tables of which a token reads a few rows, and weights for images."""
+_DOWN_PROJECTION = re.compile(r"blk\.\d+\.(ffn_down(_shexp|_exps)?|channel_mix_value)\.weight")
+_SCAN_FLOPS = 6
+"""Per token and element of a state: a product and a sum for decay, input and output."""
+_MAX_LAYERS = 512
+"""llama.cpp's limit."""
+_NOT_SHOWN = {
+    "differs": "a test shows that llama.cpp computes other results when it splits the architecture {}",
+    "untested": "no test has shown that llama.cpp splits the architecture {} correctly",
+    "whole": "no test has shown that llama.cpp splits the architecture {} correctly",
+}
+
+
+def check_runs(directory: Path, what: str = "the model") -> GgufHeader:
+    """The header of the GGUF model in `directory`. Its tensors may be missing.
+
+    Raises:
+        BadInput: llama.cpp cannot serve it. The error calls it `what`.
+        CorruptModel: a file is truncated or invalid.
+    """
+    if not (files := stored_gguf(directory)):
+        raise BadInput(f"{what} is not a GGUF model, and llama.cpp runs no others", do="use the engine mlx for it")
+    header = read_model_header(files, vocabulary=False)
+    if refusal := llama_refusal(header):
+        raise BadInput(f"{what} {refusal}")
+    return header
+
+
+def describe(
+    directory: Path, model_id: ModelId, digest: str = ""
+) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
+    """As `Engine.describe`, for llama.cpp alone. Raises the errors of `check_runs`."""
+    header = check_runs(directory, model_id)
+    try:
+        card = card_of(header, model_id, digest or digest_of(directory, stored_gguf(directory)))
+    except (TypeError, IndexError) as error:  # an array where a number belongs, or one that is too short
+        raise CorruptModel(
+            f"{model_id} has invalid metadata: {error}", do="take another GGUF file of the model"
+        ) from error
+    uses = {(each.file.name, name): TensorUse(slices.tensor_use(header, name)) for name, each in header.tensors.items()}
+    return card, uses
+
+
+def engine_card(header: GgufHeader) -> EngineCard:
+    """Where llama.cpp may split the model, or why it may not."""
+    cuts, why_whole = slices.legal_cuts(header), ""
+    if not cuts:
+        why_whole = slices.whole_reason(header) or "it has only one layer"
+    elif reason := _NOT_SHOWN.get(VERDICTS.get(header.architecture, "untested")):
+        cuts, why_whole = (), reason.format(header.architecture)
+    return EngineCard(LLAMA_ENGINE, cuts, why_whole, cache_per_sequence=has_cache_per_sequence(header))
+
+
+def card_of(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
+    """The card of a model that llama.cpp can serve. Raises CorruptModel if the header lacks what every model has."""
+    _check_complete(header, model_id)
+    count, engine = slices.layer_count(header), engine_card(header)
+    mapped = header.tensors.get(slices.NGRAM_TABLE)
+    groups: defaultdict[int, list[GgufTensor]] = defaultdict(list)
+    for tensor in header.tensors.values():
+        if tensor is not mapped:
+            groups[slices.tensor_use(header, tensor.name)].append(tensor)
+    layers = [_layer(header, index, shape, groups[index]) for index, shape in enumerate(layer_shapes(header, count))]
+    if mapped:
+        reader = max(0, slices.tensor_use(header, mapped.name))
+        layers[reader] = replace(layers[reader], mapped_bytes=mapped.size_bytes)
+    embedding = header.tensors[slices.EMBEDDING]
+    head = header.tensors.get(slices.HEAD, embedding)
+    return ModelCard(
+        model_id=model_id,
+        digest=digest,
+        model_type=header.architecture,
+        hidden_size=number(header, "embedding_length"),
+        vocab_size=slices.vocabulary_size(header),
+        max_context_tokens=number(header, "context_length"),
+        layers=_with_repeated_work(layers),
+        cut_points=engine.cut_points,
+        embedding=_bytes(groups[FIRST] + groups[ENDS]),
+        head=_bytes(groups[LAST]),
+        tied_embeddings=bool(groups[ENDS]),
+        activation_elements_per_token=max((slices.carried_width(header, cut) for cut in engine.cut_points), default=0),
+        float_bytes_per_element=2,
+        intermediate_size=max(_inner_width(groups[index], layer) for index, layer in enumerate(layers)),
+        attention_heads=max(number(header, "attention.head_count", index) for index in range(count)),
+        every_stage=_bytes(groups[EVERY]),
+        weight_kind=_kind(tensor for index in range(count) for tensor in groups[index]),
+        head_kind=_kind([head]),
+        head_flops_per_token=2 * prod(head.shape),
+        embedding_row=_per(_bytes([embedding]), embedding.shape[0]),
+        revision=CARD_REVISION,
+        extra=LLAMA,
+        engines=(engine,),
+    )
+
+
+def _check_complete(header: GgufHeader, model_id: ModelId) -> None:
+    keys = ("block_count", "embedding_length", "context_length")
+    lacking = [f"{header.architecture}.{key}" for key in keys if not number(header, key)]
+    if len(header.shapes.get(slices.EMBEDDING, ())) != 2 or not all(header.shapes[slices.EMBEDDING]):
+        lacking.append(slices.EMBEDDING)
+    if not any(map(BLOCK.fullmatch, header.shapes)):
+        lacking.append("layers")
+    if lacking:
+        raise CorruptModel(f"{model_id} has no {lacking[0]}", do="take another GGUF file of the model")
+    blocks = number(header, "block_count")
+    if not number(header, "nextn_predict_layers") < blocks <= _MAX_LAYERS:
+        raise CorruptModel(
+            f"{model_id} has {blocks} blocks", expected=f"1 to {_MAX_LAYERS} layers besides its MTP head"
+        )
+
+
+def _layer(header: GgufHeader, index: int, shape: LayerShape, tensors: Sequence[GgufTensor]) -> LayerCard:
+    of_experts = [tensor for tensor in tensors if _EXPERTS.match(tensor.name)]
+    experts = number(header, "expert_count") if of_experts else 0
+    chosen = min(number(header, "expert_used_count", index) or experts, experts)
+    visited = sum(
+        prod(tensor.shape) * chosen // experts if experts and tensor in of_experts else prod(tensor.shape)
+        for tensor in tensors
+        if len(tensor.shape) > 1 and not _NOT_MULTIPLIED.search(tensor.name)
+    )
+    scanned = shape.state if shape.recurrence != "none" else 0
+    return LayerCard(
+        _bytes(tensors),
+        kv_elements_per_token=shape.passes * shape.kv_per_token,
+        kv_tokens_limit=shape.window,
+        state_elements=shape.passes * shape.state,
+        flops_per_token=shape.passes * (2 * visited + _SCAN_FLOPS * scanned),
+        attention_flops_per_pair=shape.passes * 2 * shape.attention_width,
+        experts=experts,
+        experts_per_token=chosen,
+        expert=_per(_bytes(of_experts), experts),
+        recurrence=shape.recurrence,
+        shared_kv_elements_per_token=shape.shared_kv_per_token,
+        convolution_channels=shape.convolution_channels,
+        state_heads=shape.state_heads,
+    )
+
+
+def _with_repeated_work(layers: Sequence[LayerCard]) -> tuple[LayerCard, ...]:
+    """A layer without weights is a later pass over the first layers (HRM, Metis), and computes as much as one of them."""
+    stored = [layer for layer in layers if layer.weights != TensorBytes()]
+    usual = sum(layer.flops_per_token for layer in stored) // max(1, len(stored))
+    return tuple(replace(layer, flops_per_token=usual) if layer.weights == TensorBytes() else layer for layer in layers)
+
+
+def _inner_width(tensors: Iterable[GgufTensor], layer: LayerCard) -> int:
+    """Width of a layer's MLPs for one token."""
+    projections = (tensor for tensor in tensors if _DOWN_PROJECTION.fullmatch(tensor.name) and tensor.shape)
+    return sum(each.shape[-1] * (layer.experts_per_token if _EXPERTS.match(each.name) else 1) for each in projections)
+
+
+def _bytes(tensors: Iterable[GgufTensor]) -> TensorBytes:
+    packed = elements = float_bytes = 0
+    for tensor in tensors:
+        if kind_of(tensor.type) in _FLOAT_KINDS:
+            elements, float_bytes = elements + prod(tensor.shape), float_bytes + tensor.size_bytes
+        else:
+            packed += tensor.size_bytes
+    return TensorBytes(packed, elements, float_bytes)
+
+
+def _per(whole: TensorBytes, parts: int) -> TensorBytes:
+    return TensorBytes(*(size // max(1, parts) for size in astuple(whole)))
+
+
+def _kind(tensors: Iterable[GgufTensor]) -> str:
+    """Format of most bytes of `tensors`."""
+    totals = Counter[str]()
+    for tensor in tensors:
+        totals[kind_of(tensor.type)] += tensor.size_bytes
+    kind = max(totals, key=lambda kind: (totals[kind], kind), default="")
+    return _FLOAT_KINDS.get(kind, kind)

@@ -1,0 +1,252 @@
+"""The caches that llama.cpp allocates for each layer of a model, from its GGUF header. Needs no llama.cpp.
+
+Most of it follows from keys that all architectures share. The tables have what llama.cpp knows only from the architecture's
+name. A test compares the result with llama.cpp's allocations for every tiny model.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.models.formats.gguf import GgufHeader
+
+BLOCK = re.compile(r"blk\.(\d{1,4})\.(.*)")
+"""The name of a layer's tensor."""
+
+_WINDOW_PERIODS = {
+    "afmoe": 4, "cohere2": 4, "cohere2moe": 4, "exaone-moe": 4, "exaone4": 4, "gemma2": 2, "gemma3": 6, "gemma3n": 5,
+    "gpt-oss": 2, "laguna": 4, "limite": 4, "llama4": 4, "mellum": 4, "muse-glimmer": 4, "olmo2": 4, "plamo3": 8,
+    "ricursive": 5, "smallthinker": 4,
+}  # fmt: skip
+"""One layer of so many has full attention, unless the file has a pattern."""
+_FULL_ATTENTION_FIRST = frozenset({"cohere2moe", "laguna", "smallthinker"})
+_LISTED_WINDOWS = frozenset({
+    "beam", "domynedge", "dots3note", "flint", "gemma4", "granite_swa", "inkling2", "inkling2_loop", "kolibri1", "lfm3",
+    "maion-coder", "maple", "mimo2", "muse-spark", "spark2_5", "step35",
+})  # fmt: skip
+"""Their files always have a pattern. Architectures in neither table ignore a window: Mistral's and Phi-3's files name one."""
+_DEFAULT_WINDOWS = {"exaone4": 4096, "gemma2": 4096, "llama4": 8192}
+_FIXED_WINDOWS = {"llama4": 8192, "smallthinker": 4096}
+_EXAONE_32B_LAYERS = 64
+"""Only this size of EXAONE 4 has windows."""
+_GEMMA3N_OWN_CACHES = 20
+_INDEXER_ROWS = {
+    "deepseek32": 1, "dots3note": 1, "glm-dsa": 1, "glm5-next": 3, "hy_v4": 1, "kimi-k31": 1, "minimax-m3": 1,
+    "mistral-large4": 1, "qwen4exp": 2,
+}  # fmt: skip
+"""Sparse attention: the rows that the indexer caches for a token. Pooling needs more than one."""
+_GLM_SHARED_INDEXERS_CONTEXT = 2**20
+"""From GLM-5.2 on, four layers share an indexer. llama.cpp recognises that version by its context."""
+_COMPRESSED = frozenset({"deepseek4", "deepseek41"})
+_DSV4_OVERLAPPING_RATIO = 4
+_CELL_BLOCK, _CHUNK_TOKENS = 256, 512
+"""llama.cpp rounds its caches up to whole blocks. A window's cache also holds one chunk of a prompt."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerShape:
+    """The caches of one layer, in elements."""
+
+    kv_per_token: int = 0
+    window: int = 0
+    """0: it attends to the whole context."""
+    shared_kv_per_token: int = 0
+    """Read from the cache of an earlier layer."""
+    attention_width: int = 0
+    """Elements that a token multiplies for each token of its context, over all heads."""
+    state: int = 0
+    """Per sequence, including the convolution's."""
+    recurrence: str = ""
+    """As in `LayerCard`."""
+    convolution_channels: int = 0
+    state_heads: int = 0
+    passes: int = 1
+    """How often a token runs through the layer. The sizes above are those of one pass."""
+
+
+def layer_shapes(header: GgufHeader, layers: int) -> list[LayerShape]:
+    """The shapes of the first `layers` layers. Raises CorruptModel if a key has the wrong type."""
+    tensors: list[set[str]] = [set() for _ in range(layers)]
+    for match in filter(None, map(BLOCK.fullmatch, header.shapes)):
+        if int(match[1]) < layers:
+            tensors[int(match[1])].add(match[2].partition(".")[0])
+    if header.architecture in _COMPRESSED:
+        return [_compressed(header, layer) for layer in range(layers)]
+    shapes: list[LayerShape] = []
+    for layer, own in enumerate(tensors):
+        shape = _recurrent(header, layer, own, layers)
+        if not shape.state or header.architecture in ("falcon-h1", "inkling2", "inkling2_loop", "zaya1"):
+            shape = _with_attention(shape, header, layer, layers)
+        shapes.append(replace(shape, passes=_passes(header, layer)))
+    return shapes
+
+
+def has_cache_per_sequence(header: GgufHeader) -> bool:
+    """Whether llama.cpp gives each sequence a KV cache of the whole context's size, instead of one for all."""
+    return header.architecture in _COMPRESSED
+
+
+def number(header: GgufHeader, key: str, layer: int = 0, default: int = 0) -> int:
+    """The integer of `ARCHITECTURE.key`, or its entry for this layer. Raises CorruptModel if it is something else."""
+    value: Any = header.get(key, default)
+    if isinstance(value, list):
+        value = value[layer] if layer < len(value) else default
+    if not isinstance(value, int) or not 0 <= value < 2**32:
+        raise CorruptModel(f"the model's {header.architecture}.{key} is {value!r:.40}", expected="a whole number")
+    return int(value)
+
+
+def listed(header: GgufHeader, key: str) -> Sequence[int]:
+    """The integers of an array; empty if it is missing."""
+    values = header.get(key, [])
+    return [number(header, key, index) for index in range(len(values) if isinstance(values, list) else 1)]
+
+
+def _passes(header: GgufHeader, layer: int) -> int:
+    if number(header, "loop.start") <= layer < number(header, "loop.end"):
+        return number(header, "loop.count")
+    return number(header, "num_loops", default=1)
+
+
+# --- attention ------------------------------------------------------------------------------------
+
+
+def _with_attention(shape: LayerShape, header: GgufHeader, layer: int, layers: int) -> LayerShape:
+    heads = number(header, "attention.head_count", layer)
+    kv_heads = number(header, "attention.head_count_kv", layer, heads)
+    if header.architecture.startswith("nemotron_h") and number(header, "feed_forward_length", layer):
+        return shape
+    if not (heads and kv_heads):
+        return shape
+    window = _window(header, layer, layers)
+    key, value = (_head_size(header, f"attention.{each}_length", bool(window)) for each in ("key", "value"))
+    if is_latent := bool(number(header, "attention.key_length_mla")):  # the values are a part of the keys
+        rank = number(header, "attention.kv_lora_rank")
+        value = number(header, "attention.kv_lora_rank_swa", default=rank) if window else rank
+    kv = kv_heads * (key if is_latent else key + value)
+    shares = _shares_cache(header, layer, layers)
+    return replace(
+        shape,
+        kv_per_token=(0 if shares else kv) + _indexer_elements(header, layer, kv_heads),
+        shared_kv_per_token=kv if shares else 0,
+        window=window,
+        attention_width=heads * (key + value),
+    )
+
+
+def _head_size(header: GgufHeader, key: str, in_window: bool) -> int:
+    usual = number(header, "embedding_length") // max(1, number(header, "attention.head_count"))
+    size = number(header, key, default=usual)
+    return number(header, f"{key}_swa", default=size) if in_window else size
+
+
+def _window(header: GgufHeader, layer: int, layers: int) -> int:
+    name, pattern = header.architecture, "attention.sliding_window_pattern"
+    size = number(header, "attention.sliding_window", default=_DEFAULT_WINDOWS.get(name, 0))
+    size = size and _FIXED_WINDOWS.get(name, size)
+    if name == "lfm2":
+        return size
+    if name not in _LISTED_WINDOWS | _WINDOW_PERIODS.keys() or (name == "exaone4" and layers != _EXAONE_32B_LAYERS):
+        return 0
+    if name in _LISTED_WINDOWS or isinstance(header.get(pattern), list):
+        return size if number(header, pattern, layer) else 0
+    period = number(header, pattern, default=_WINDOW_PERIODS[name])
+    return 0 if period and (layer + (name not in _FULL_ATTENTION_FIRST)) % period == 0 else size
+
+
+def _shares_cache(header: GgufHeader, layer: int, layers: int) -> bool:
+    if header.architecture == "gemma3n":
+        return layer >= _GEMMA3N_OWN_CACHES
+    own = layers - number(header, "attention.shared_kv_layers")
+    return layer >= own or number(header, "attention.kv_source_map", layer, layer) != layer
+
+
+def _indexer_elements(header: GgufHeader, layer: int, kv_heads: int) -> int:
+    name, key = header.architecture, number(header, "attention.indexer.key_length")
+    usual = True
+    if name == "glm-dsa" and number(header, "context_length") >= _GLM_SHARED_INDEXERS_CONTEXT:
+        usual = layer < 2 or layer % 4 == 2
+    if name == "minimax-m3":
+        usual = layer >= number(header, "leading_dense_block_count")
+        key += _head_size(header, "attention.value_length", False)  # its indexer's cache has unused values
+    if not kv_heads or not number(header, "attention.indexer.types", layer, usual):
+        return 0
+    return _INDEXER_ROWS.get(name, 0) * key
+
+
+def _compressed(header: GgufHeader, layer: int) -> LayerShape:
+    """DeepSeek-V4 has a window in every layer, and in most a cache of compressed tokens. The window counts as a state."""
+    key, indexer = number(header, "attention.key_length"), number(header, "attention.indexer.key_length")
+    ratio, heads = number(header, "attention.compress_ratios", layer), number(header, "attention.head_count", layer)
+    window = LayerShape(state=key * _compressed_window_cells(header), recurrence="none")
+    if not ratio:
+        return window
+    if header.architecture == "deepseek41":
+        row, pending, owns = key + indexer, ratio * key, layer in listed(header, "attention.kv_source_layers")
+    elif ratio == _DSV4_OVERLAPPING_RATIO:
+        row, pending, owns = key + indexer, 4 * ratio * (key + indexer), True
+    else:
+        row, pending, owns = key, ratio * key, True
+        window = replace(window, state=window.state + key * _CELL_BLOCK // 2)  # so few rows that their rounding matters
+    per_token = -(-row // ratio)
+    return replace(
+        window,
+        kv_per_token=per_token if owns else 0,
+        shared_kv_per_token=0 if owns else per_token,
+        attention_width=2 * heads * key // ratio,
+        state=window.state + (2 * pending if owns else 0),  # values and scores of the tokens that await compression
+    )
+
+
+def _compressed_window_cells(header: GgufHeader) -> int:
+    """Halved, because states count in float32 and these cells have 16 bits."""
+    return -(-(number(header, "attention.sliding_window") + _CHUNK_TOKENS) // _CELL_BLOCK) * _CELL_BLOCK // 2
+
+
+# --- recurrent states -----------------------------------------------------------------------------
+
+
+def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -> LayerShape:
+    """The state of a layer with these tensors; an empty shape if it has none."""
+    name, width = header.architecture, number(header, "embedding_length")
+    heads, history = number(header, "attention.head_count"), max(0, number(header, "ssm.conv_kernel") - 1)
+    if size := number(header, "wkv.head_size"):
+        state = (number(header, "token_shift_count", default=2) + size) * width
+        return LayerShape(state=state, recurrence="scan", state_heads=width // size)
+    if name.startswith("inkling2"):
+        kv = max(number(header, "attention.head_count_kv", each, heads) for each in range(layers))
+        channels = 2 * (kv * _head_size(header, "attention.key_length", False) + width)
+        return _convolution(channels, number(header, "shortconv.l_cache") - 1)
+    if "shortconv" in tensors:
+        return _convolution(width, number(header, "shortconv.l_cache") - 1)
+    if name == "zaya1":
+        size, kv = _head_size(header, "attention.key_length", False), number(header, "attention.head_count_kv")
+        shape = _convolution((heads + kv) * size, 2 * history)
+        return replace(shape, state=shape.state + kv * size // 2)
+    if name == "minimax-01" and "attn_norm_2" in tensors:
+        size = _head_size(header, "attention.key_length", False)
+        return LayerShape(state=heads * size**2, recurrence="scan", state_heads=heads)
+    if name == "metis16":  # only the first pass has tensors
+        tensors = set() if number(header, "attention.head_count_kv", layer) else {"ssm_in"}
+    if not any(each.startswith("ssm_") for each in tensors):
+        return LayerShape()
+    if size := number(header, "kda.head_dim"):
+        shape = _convolution(3 * heads * size, history)
+        return replace(shape, state=shape.state + heads * size**2, recurrence="delta", state_heads=heads)
+    inner, size, groups = (number(header, f"ssm.{key}") for key in ("inner_size", "state_size", "group_count"))
+    shape = _convolution(inner + 2 * groups * size, history)
+    state = shape.state + inner * size
+    if layer in listed(header, "ple.layers"):  # the n-gram embeddings have a dilated convolution
+        tokens = max(0, number(header, "ple.conv_kernel") - 1) * number(header, "ple.ngram_size")
+        state += tokens * number(header, "hyper_connection.count") * width
+    kind = "delta" if tensors & {"ssm_beta", "ssm_ba"} else "ssm" if groups else "scan"
+    state_heads = 0 if kind == "scan" else number(header, "ssm.time_step_rank")
+    return replace(shape, state=state, recurrence=kind, state_heads=state_heads)
+
+
+def _convolution(channels: int, history: int) -> LayerShape:
+    return LayerShape(state=channels * max(0, history), recurrence="conv", convolution_channels=channels)
