@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from datetime import datetime
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -77,6 +78,8 @@ class AgentGroup(Generic[M]):
         """Whether to keep the directory with the logs at the end, for an investigation."""
         self.form = PIPELINE
         """How `add` divides a model."""
+        self.engines: Sequence[str] = ()
+        """The engines that `add` gives the seats, in turn. Empty: that of the planner's choice."""
         self._environment = {**os.environ, JOIN_CODE_VARIABLE: new_join_code().reveal()}
 
     @property
@@ -212,6 +215,10 @@ class AgentGroup(Generic[M]):
         if self.form.strategy == "tensor":
             ranks = {"start": 0, "end": layers, "ranks": len(nodes)}
             placement["seats"] = [{"node_id": node, "rank": rank, **ranks} for rank, node in enumerate(nodes)]
+        for seat, engine in zip(placement["seats"], cycle(self.engines), strict=False):
+            seat["engine"] = engine
+        if len(self.engines) == 1:
+            placement["forced_engine"] = self.engines[0]
         placement |= {"strategy": self.form.strategy, "channel": self.form.channel}
         refused = ""
 

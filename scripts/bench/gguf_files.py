@@ -175,21 +175,21 @@ def random_model(path: Path, kind: str) -> Path:
     return half.rename(path)
 
 
-def add_random_matrix(writer: Any, name: str, rows: int, columns: int, kind: str) -> None:
+def add_random_matrix(writer: Any, name: str, rows: int, columns: int, kind: str, stack: tuple[int, ...] = ()) -> None:
     import gguf  # noqa: PLC0415 - only needed once
 
     number = gguf.GGMLQuantizationType[kind]
     per_block, block_bytes = gguf.GGML_QUANT_SIZES[number]
     random = np.random.default_rng(list(name.encode()))
     if per_block == 1:
-        numbers = random.standard_normal((rows, columns), np.float32) / 50
+        numbers = random.standard_normal((*stack, rows, columns), np.float32) / 50
         writer.add_tensor(name, gguf.quantize(numbers, number).view(np.uint8), raw_dtype=number)
         return
-    blocks = random.integers(0, 256, (rows, columns // per_block, block_bytes), dtype=np.uint8)
+    blocks = random.integers(0, 256, (*stack, rows, columns // per_block, block_bytes), dtype=np.uint8)
     begin = block_bytes - 2 if kind == "Q6_K" else 0
     scales = np.full(SCALES.get(kind, 1), 1e-4, np.float16).view(np.uint8)
     blocks[..., begin : begin + len(scales)] = scales
-    writer.add_tensor(name, blocks.reshape(rows, -1), raw_dtype=number)
+    writer.add_tensor(name, blocks.reshape(*stack, rows, -1), raw_dtype=number)
 
 
 # --- text -----------------------------------------------------------------------------------------

@@ -18,7 +18,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import trio
 
 from meshinfer.base.ids import ModelId
@@ -34,14 +33,19 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from scripts.bench import assets
-from scripts.bench.cpu import ANSWER_TOKENS, DIRECTORY, measure_in_process
-from scripts.bench.gguf_files import add_random_matrix
+from scripts.bench.cpu import ANSWER_TOKENS, measure_in_process
+from scripts.bench.gguf_shapes import HIDDEN, INTERVAL, LINEAR_HEADS, LINEAR_WIDTH, SHAPES, TAPS, TYPES, shaped_gguf
 from scripts.bench.tables import header, row, spread
 
 MODEL = ModelId("bench/qwen3.5-shape")
-LAYERS, HIDDEN, INNER, VOCABULARY = 12, 2048, 6144, 49152
-HEADS, KV_HEADS, HEAD_WIDTH = 8, 2, 256
-LINEAR_HEADS, LINEAR_WIDTH, TAPS, INTERVAL = 16, 128, 4, 4
+HYBRID, VOCABULARY = SHAPES["hybrid"], 49152
+LAYERS, INNER, HEADS, KV_HEADS, HEAD_WIDTH = (
+    HYBRID.layers,
+    HYBRID.inner,
+    HYBRID.heads,
+    HYBRID.kv_heads,
+    HYBRID.head_width,
+)
 SHAPE: dict[str, Any] = {
     "model_type": "qwen3_5",
     "text_config": {
@@ -52,8 +56,6 @@ SHAPE: dict[str, Any] = {
         "max_position_embeddings": 32768, "tie_word_embeddings": False,
     },
 }  # fmt: skip
-TYPES = {"Q4_K_M": ("Q4_K", "Q6_K"), "Q4_0": ("Q4_0", "Q4_0")}
-"""The type of most tensors, and that of the output layer and of every second layer's values and down projection."""
 
 
 def main() -> None:
@@ -65,7 +67,7 @@ def main() -> None:
     options = parser.parse_args()
     os.environ["MESHINFER_THREADS"] = options.threads
     llama, (folder, card) = assets.llama_cpp("llama-bench"), stored_model()
-    cases = {f"llama.cpp, {kind}": ("llama.cpp", gguf_file(kind)) for kind in options.types}
+    cases = {f"llama.cpp, {kind}": ("llama.cpp", shaped_gguf("hybrid", kind)) for kind in options.types}
     cases["meshinfer"] = "meshinfer", folder
     rates: dict[str, list[dict[str, float]]] = {}
     for _ in range(options.rounds):
@@ -106,59 +108,6 @@ def stored_model() -> tuple[Path, ModelCard]:
     info = store.info(MODEL)
     assert info is not None
     return store.path(MODEL), info.card
-
-
-def gguf_file(kind: str) -> Path:
-    """The same shape for llama.cpp, made by the first call."""
-    path = DIRECTORY / f"qwen3.5-shape.{kind}.gguf"
-    if path.exists():
-        return path
-    import gguf  # noqa: PLC0415 - only needed once
-
-    DIRECTORY.mkdir(parents=True, exist_ok=True)
-    writer, linear = gguf.GGUFWriter(str(path.with_suffix(".part")), "qwen35"), LINEAR_HEADS * LINEAR_WIDTH
-    sizes = {
-        "block_count": LAYERS, "context_length": 32768, "embedding_length": HIDDEN, "feed_forward_length": INNER,
-        "vocab_size": VOCABULARY, "attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS,
-        "attention.key_length": HEAD_WIDTH, "attention.value_length": HEAD_WIDTH, "rope.dimension_count": HEAD_WIDTH // 4,
-        "ssm.conv_kernel": TAPS, "ssm.inner_size": linear, "ssm.state_size": LINEAR_WIDTH, "ssm.group_count": LINEAR_HEADS,
-        "ssm.time_step_rank": LINEAR_HEADS, "full_attention_interval": INTERVAL,
-    }  # fmt: skip
-    for name, size in sizes.items():
-        writer.add_uint32(f"qwen35.{name}", size)
-    writer.add_rope_dimension_sections([11, 11, 10, 0])
-    writer.add_layer_norm_rms_eps(1e-6)
-    writer.add_tokenizer_model("no_vocab")
-    usual, finer = TYPES[kind]
-    add_random_matrix(writer, "token_embd.weight", VOCABULARY, HIDDEN, usual)
-    add_random_matrix(writer, "output.weight", VOCABULARY, HIDDEN, finer)
-    writer.add_tensor("output_norm.weight", np.ones(HIDDEN, np.float32))
-    for layer in range(LAYERS):
-        matrices = {"ffn_gate": (INNER, HIDDEN), "ffn_up": (INNER, HIDDEN), "ffn_down": (HIDDEN, INNER)}
-        ones: dict[str, Any] = {"attn_norm.weight": HIDDEN, "post_attention_norm.weight": HIDDEN}
-        if (layer + 1) % INTERVAL:
-            matrices |= {"attn_qkv": (3 * linear, HIDDEN), "attn_gate": (linear, HIDDEN), "ssm_out": (HIDDEN, linear)}
-            matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (LINEAR_HEADS, HIDDEN))
-            ones |= {
-                "ssm_conv1d.weight": (3 * linear, TAPS),
-                "ssm_dt.bias": LINEAR_HEADS,
-                "ssm_norm.weight": LINEAR_WIDTH,
-            }
-            writer.add_tensor(f"blk.{layer}.ssm_a", np.full(LINEAR_HEADS, -0.1, np.float32))
-        else:
-            matrices |= {"attn_q": (2 * HEADS * HEAD_WIDTH, HIDDEN), "attn_output": (HIDDEN, HEADS * HEAD_WIDTH)}
-            matrices |= dict.fromkeys(("attn_k", "attn_v"), (KV_HEADS * HEAD_WIDTH, HIDDEN))
-            ones |= dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), HEAD_WIDTH)
-        for name, shape in matrices.items():
-            is_finer = name in ("attn_v", "ffn_down") and layer % 2 == 0
-            add_random_matrix(writer, f"blk.{layer}.{name}.weight", *shape, finer if is_finer else usual)
-        for name, shape in ones.items():
-            writer.add_tensor(f"blk.{layer}.{name}", np.ones(shape, np.float32))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path.with_suffix(".part").rename(path)
 
 
 if __name__ == "__main__":

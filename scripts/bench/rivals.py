@@ -104,27 +104,9 @@ def our_stages(model: Path, cuts: Sequence[int]) -> Iterator[Callable[[Sequence[
 @contextlib.contextmanager
 def llama_cpp(programs: Path, model: Path) -> Iterator[Callable[[Sequence[int]], Times]]:
     """`llama-bench` with two RPC servers. It reads a prompt of its own."""
-    server = next(programs.glob("*rpc-server"))
-    with contextlib.ExitStack() as running:
-        addresses: list[str] = []
-        for port in (free_port(), free_port()):
-            command = [str(server), "--host", "127.0.0.1", "--port", str(port), "--threads", "1"]
-            process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            running.callback(process.wait)
-            running.callback(process.kill)
-            wait_for(port, process)
-            addresses.append(f"127.0.0.1:{port}")
-        options = {
-            "-m": model,
-            "-p": PROMPT_TOKENS,
-            "-n": ANSWER_TOKENS - 1,
-            "-r": 1,
-            "-t": 1,
-            "-ngl": 99,
-            "-o": "json",
-        }
-        devices = {"-rpc": ",".join(addresses), "-dev": "RPC0/RPC1", "-ts": "1/1"}
-        command = [str(programs / "llama-bench"), *(str(part) for pair in (options | devices).items() for part in pair)]
+    with rpc_servers(programs, 2, "1") as remote:
+        sizes = ["-p", str(PROMPT_TOKENS), "-n", str(ANSWER_TOKENS - 1), "-r", "1"]
+        command = [str(programs / "llama-bench"), "-m", str(model), *sizes, "-t", "1", "-o", "json", *remote]
 
         def answer(_prompt: Sequence[int]) -> Times:
             done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -134,6 +116,24 @@ def llama_cpp(programs: Path, model: Path) -> Iterator[Callable[[Sequence[int]],
             return [PROMPT_TOKENS / reading + token / writing for token in range(ANSWER_TOKENS)]
 
         yield answer
+
+
+@contextlib.contextmanager
+def rpc_servers(programs: Path, count: int, threads: str) -> Iterator[list[str]]:
+    """Run RPC servers. Yields the options with which `llama-bench` gives each an equal share of the layers."""
+    server = next(programs.glob("*rpc-server"))
+    with contextlib.ExitStack() as running:
+        addresses: list[str] = []
+        for _ in range(count):
+            port = free_port()
+            command = [str(server), "--host", "127.0.0.1", "--port", str(port), "--threads", threads]
+            process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            running.callback(process.wait)
+            running.callback(process.kill)
+            wait_for(port, process)
+            addresses.append(f"127.0.0.1:{port}")
+        devices = "/".join(f"RPC{index}" for index in range(count))
+        yield ["-rpc", ",".join(addresses), "-dev", devices, "-ts", "/".join("1" * count), "-ngl", "99"]
 
 
 def free_port() -> int:

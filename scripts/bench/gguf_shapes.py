@@ -1,0 +1,121 @@
+"""GGUF files with the layers of real models and random weights: real sizes and speeds without a download."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+
+from scripts.bench.cpu import DIRECTORY, small_gguf
+from scripts.bench.gguf_files import add_random_matrix
+
+HIDDEN = 2048
+LINEAR_HEADS, LINEAR_WIDTH, TAPS, INTERVAL = 16, 128, 4, 4
+"""Of linear attention. Every fourth layer has full attention instead."""
+EXPERTS, EXPERTS_PER_TOKEN = 128, 8
+TYPES = {"Q4_K_M": ("Q4_K", "Q6_K"), "Q4_0": ("Q4_0", "Q4_0")}
+"""The type of most tensors, and that of the output layer and of every second layer's values and down projection."""
+
+
+@dataclass(frozen=True)
+class Shape:
+    title: str
+    architecture: str
+    layers: int
+    heads: int
+    kv_heads: int
+    head_width: int
+    inner: int
+
+
+SHAPES = {
+    "dense": Shape("TinyLlama 1.1B", "llama", 22, 32, 4, 64, 5632),
+    "moe": Shape("6 layers of Qwen3-30B-A3B", "qwen3moe", 6, 32, 4, 128, 768),
+    "hybrid": Shape("12 layers of Qwen3.5-2B", "qwen35", 12, 8, 2, 256, 6144),
+}
+
+
+def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
+    """The file of one of `SHAPES`, with SmolLM2's tokenizer. The first call makes it."""
+    path, shape = DIRECTORY / f"{name}-shape.{kind}.gguf", SHAPES[name]
+    if path.exists():
+        return path
+    DIRECTORY.mkdir(parents=True, exist_ok=True)
+    writer = gguf.GGUFWriter(str(path.with_suffix(".part")), shape.architecture)
+    fields = gguf.GGUFReader(small_gguf(DIRECTORY)).fields
+    for key, field in fields.items():
+        if key.startswith("tokenizer."):
+            writer.add_key_value(key, field.contents(), field.types[0], field.types[1] if field.types[1:] else None)
+    vocabulary = len(fields["tokenizer.ggml.tokens"].data)
+    for key, size in (_sizes(shape) | {"vocab_size": vocabulary}).items():
+        writer.add_uint32(f"{shape.architecture}.{key}", size)
+    if shape.architecture == "qwen35":
+        writer.add_rope_dimension_sections([11, 11, 10, 0])
+    writer.add_layer_norm_rms_eps(1e-6)
+    usual, finer = TYPES[kind]
+    add_random_matrix(writer, "token_embd.weight", vocabulary, HIDDEN, usual)
+    add_random_matrix(writer, "output.weight", vocabulary, HIDDEN, finer)
+    writer.add_tensor("output_norm.weight", np.ones(HIDDEN, np.float32))
+    for layer in range(shape.layers):
+        _add_layer(writer, shape, layer, usual, usual if layer % 2 else finer)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return path.with_suffix(".part").rename(path)
+
+
+def _sizes(shape: Shape) -> dict[str, int]:
+    sizes = {
+        "block_count": shape.layers, "context_length": 32768, "embedding_length": HIDDEN, "feed_forward_length": shape.inner,
+        "attention.head_count": shape.heads, "attention.head_count_kv": shape.kv_heads, "attention.key_length": shape.head_width,
+        "attention.value_length": shape.head_width, "rope.dimension_count": shape.head_width,
+    }  # fmt: skip
+    if shape.architecture == "qwen3moe":
+        sizes |= {
+            "expert_count": EXPERTS,
+            "expert_used_count": EXPERTS_PER_TOKEN,
+            "expert_feed_forward_length": shape.inner,
+        }
+    if shape.architecture == "qwen35":
+        sizes |= {
+            "rope.dimension_count": shape.head_width // 4, "ssm.conv_kernel": TAPS, "ssm.inner_size": LINEAR_HEADS * LINEAR_WIDTH,
+            "ssm.state_size": LINEAR_WIDTH, "ssm.group_count": LINEAR_HEADS, "ssm.time_step_rank": LINEAR_HEADS,
+            "full_attention_interval": INTERVAL,
+        }  # fmt: skip
+    return sizes
+
+
+def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) -> None:
+    is_hybrid, is_moe = shape.architecture == "qwen35", shape.architecture == "qwen3moe"
+    queries, linear = shape.heads * shape.head_width, LINEAR_HEADS * LINEAR_WIDTH
+    ones: dict[str, Any] = dict.fromkeys(
+        ("attn_norm.weight", f"{'post_attention' if is_hybrid else 'ffn'}_norm.weight"), HIDDEN
+    )
+    if is_hybrid and (layer + 1) % INTERVAL:
+        matrices = {"attn_qkv": (3 * linear, HIDDEN), "attn_gate": (linear, HIDDEN), "ssm_out": (HIDDEN, linear)}
+        matrices |= dict.fromkeys(("ssm_alpha", "ssm_beta"), (LINEAR_HEADS, HIDDEN))
+        ones |= {"ssm_conv1d.weight": (3 * linear, TAPS), "ssm_dt.bias": LINEAR_HEADS, "ssm_norm.weight": LINEAR_WIDTH}
+        writer.add_tensor(f"blk.{layer}.ssm_a", np.full(LINEAR_HEADS, -0.1, np.float32))
+    else:
+        matrices = {"attn_q": (queries * (2 if is_hybrid else 1), HIDDEN), "attn_output": (HIDDEN, queries)}
+        matrices |= dict.fromkeys(("attn_k", "attn_v"), (shape.kv_heads * shape.head_width, HIDDEN))
+        if is_hybrid or is_moe:
+            ones |= dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), shape.head_width)
+    for name, size in matrices.items():
+        add_random_matrix(writer, f"blk.{layer}.{name}.weight", *size, finer if name == "attn_v" else usual)
+    for name, size in {
+        "gate": (shape.inner, HIDDEN),
+        "up": (shape.inner, HIDDEN),
+        "down": (HIDDEN, shape.inner),
+    }.items():
+        tensor = f"blk.{layer}.ffn_{name}{'_exps' if is_moe else ''}.weight"
+        add_random_matrix(writer, tensor, *size, finer if name == "down" else usual, (EXPERTS,) if is_moe else ())
+    if is_moe:
+        router = np.random.default_rng(layer).normal(0, 0.02, (EXPERTS, HIDDEN))
+        writer.add_tensor(f"blk.{layer}.ffn_gate_inp.weight", router.astype(np.float32))
+    for name, size in ones.items():
+        writer.add_tensor(f"blk.{layer}.{name}", np.ones(size, np.float32))
