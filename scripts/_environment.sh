@@ -231,6 +231,8 @@ environment() {
         tail -n 20 "$log" >&2
         return 1
     fi
+    # From the source package, so that all machines test one build. The wheel stays in meshinfer's cache directory.
+    if [ "$1" = dev ]; then "$PYTHON" -P -m meshinfer engine install --compile --backend cpu --home "$venv/no-agent" >&2 || return 1; fi
     _stamp_text >"$venv/.meshinfer-$1"
     rm -f "$log"
 }

@@ -23,6 +23,10 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: requirements-dev.txt
+      - uses: actions/cache@v4 # llama.cpp, which takes minutes to compile
+        with:
+          path: ~/.cache/meshinfer/llama-cpp-python-*
+          key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
       - run: .ci/run
 
   macos:
@@ -39,6 +43,10 @@ jobs:
           python-version: "3.13"
           cache: pip
           cache-dependency-path: requirements-dev.txt
+      - uses: actions/cache@v4 # llama.cpp, which takes minutes to compile
+        with:
+          path: ~/Library/Caches/meshinfer/llama-cpp-python-*
+          key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
       - run: ./scripts/test --quick
       - name: Self-test
         if: ${{ !cancelled() }} # its report helps most when the tests have failed

@@ -31,6 +31,7 @@ from meshinfer.cli import (
 )
 from meshinfer.cli.bench.command import bench
 from meshinfer.cli.doctor.command import doctor
+from meshinfer.cli.engine import command as engine
 from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.share.command import share
 from meshinfer.cli.terminal import err, is_verbose, show_error
@@ -150,6 +151,7 @@ app.command(rich_help_panel="This node")(leave.restart)
 app.command(rich_help_panel="This node")(join.join)
 app.command(rich_help_panel="This node")(join.invite)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")
+app.add_typer(engine.app, name="engine", cls=_Group, rich_help_panel="This node")
 app.add_typer(extras.app, name="extras", cls=_Group, rich_help_panel="This node")
 app.command(rich_help_panel="This node")(doctor)
 app.command(rich_help_panel="This node")(share)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -12,18 +13,32 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from meshinfer.base.errors import BadInput, MeshinferError, MissingExtra
+from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
-from meshinfer.models.formats.extras import VLM, VLM_PACKAGE, VLM_REQUIREMENTS, VLM_VERSION, installed_extras
+from meshinfer.models.formats.extras import (
+    LLAMA,
+    VLM,
+    VLM_PACKAGE,
+    VLM_REQUIREMENTS,
+    VLM_VERSION,
+    install_command,
+    installed_extras,
+)
 from meshinfer.system.installer import install_packages
 from meshinfer.transport.home_lock import api_of
 
+INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
+
 _Result = TypeVar("_Result")
-_ABOUT = f"{VLM_PACKAGE} {VLM_VERSION}, for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2"
-_AGENT_LOOKS_SECONDS = 10.0
-"""How long to wait until the agent announces a new extra. It polls every 2 s."""
+_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp"}
+_USES = {
+    VLM: "for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
+    LLAMA: "a second engine, for any GGUF file and any GPU",
+}
+_AGENT_LOOKS_SECONDS = 60.0
+"""How long to wait until the agent announces a new extra. It polls every 2 s, and first lists the devices of an engine."""
 
 app = App(help="List and install optional libraries for further models.", no_args_is_help=True)
 
@@ -31,12 +46,14 @@ app = App(help="List and install optional libraries for further models.", no_arg
 @app.command("list")
 def list_extras(as_json: JsonOption = False) -> None:
     """List the extras, and whether this machine has them."""
-    is_installed = VLM in installed_extras()
+    installed = installed_extras()
+    abouts = {name: f"{_NAMES[name]}, {use}" for name, use in _USES.items()}
     if as_json:
-        print_json([{"name": VLM, "installed": is_installed, "about": _ABOUT}])
+        print_json([{"name": name, "installed": name in installed, "about": about} for name, about in abouts.items()])
         return
     table = Table("EXTRA", "HERE", "", folds=("",))
-    table.add_row(VLM, "yes" if is_installed else "", _ABOUT)
+    for name, about in abouts.items():
+        table.add_row(name, "yes" if name in installed else "", about)
     out.print(table, crop=False)
 
 
@@ -47,39 +64,52 @@ def install(
     api_key: ApiKeyOption = "",
 ) -> None:
     """Install an extra on this machine, with pip or uv. A running agent uses it without a restart."""
-    if name != VLM:
-        raise BadInput(f"there is no extra {name!r}", expected=VLM)
-    if VLM not in installed_extras():
-        _install_vlm(home_or_default(home), api_key)
-    out.print(f"The extra {VLM} is installed.")
+    if name not in _NAMES:
+        raise BadInput(f"there is no extra {name!r}", expected=" or ".join(_NAMES))
+    if name not in installed_extras():
+        _install(name, home_or_default(home), api_key)
+    out.print(f"The extra {name} is installed.")
 
 
 def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _Result:
     """Run `action`. If it needs an extra, offer to install that in a terminal, and run it again."""
     try:
         return action()
-    except MissingExtra as error:
-        if VLM in installed_extras() or not (sys.stdin.isatty() and err.is_terminal):
+    except MeshinferError as error:
+        # By its text, because the error may have come from another process, or be a planner's refusal.
+        needed = (name for name in _NAMES if f"`{install_command(name)}" in str(error))
+        extra = next((name for name in needed if name not in installed_extras()), None)
+        if extra is None or not (sys.stdin.isatty() and err.is_terminal):
             raise
         err.print(printable(error.what.partition(". Run `")[0]) + ".", soft_wrap=True)
-        if not typer.confirm(f"Install {VLM_PACKAGE} {VLM_VERSION} now?", default=True, err=True):
+        if not typer.confirm(f"Install {_NAMES[extra]} now?", default=True, err=True):
             raise
-    _install_vlm(home, api_key)
+    _install(extra, home, api_key)
     return action()
 
 
-def _install_vlm(home: Path, api_key: str) -> None:
-    # Without its own requirements, which are for images, audio, training and its server, and could replace libraries of a
-    # running agent. It comes last, because an agent announces the extra as soon as it is there.
-    install_packages(*VLM_REQUIREMENTS)
-    install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")
+def _install(extra: str, home: Path, api_key: str) -> None:
+    if extra == LLAMA:
+        from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
+
+        install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
+    else:
+        # Without its own requirements, which are for images, audio, training and its server, and could replace libraries of a
+        # running agent. It comes last, because an agent announces the extra as soon as it is there.
+        install_packages(*VLM_REQUIREMENTS)
+        install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")
+    await_announcement(extra, home, api_key)
+
+
+def await_announcement(extra: str, home: Path, api_key: str) -> None:
+    """Wait until this home's agent, if one runs, has a newly installed extra on its card."""
     importlib.invalidate_caches()
     if api := api_of(home):
         deadline = time.monotonic() + _AGENT_LOOKS_SECONDS
         with suppress(MeshinferError):  # the agent has ended, or wants a key
             own = get(api, api_key, "/node_id")
             while (
-                VLM not in get(api, api_key, "/topology")["nodes"][own].get("extras", ())
+                extra not in get(api, api_key, "/topology")["nodes"][own].get("extras", ())
                 and time.monotonic() < deadline
             ):
                 time.sleep(0.2)

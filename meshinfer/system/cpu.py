@@ -84,3 +84,15 @@ def cpu_info() -> str:
         return Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
+
+
+def processor_flags(cpuinfo: str) -> set[str]:
+    """The flags that all cores have, from the text of /proc/cpuinfo. Arm calls them features."""
+    lines = (line for line in cpuinfo.splitlines() if line.startswith(("flags", "Features")))
+    cores = [set(line.partition(":")[2].split()) for line in lines]
+    return cores[0].intersection(*cores) if cores else set()
+
+
+def cpu_flags() -> frozenset[str]:
+    """This processor's instruction sets, by Linux's names; empty on other systems."""
+    return frozenset(processor_flags(cpu_info()))

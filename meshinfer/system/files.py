@@ -18,8 +18,16 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import platformdirs
+
 OPEN_FILES = 10240
 """OPEN_MAX of macOS, the most that all its versions grant. It starts processes with 256, Linux with 1,024."""
+
+
+def cache_directory() -> Path:
+    """Where built files are kept: MESHINFER_CACHE, or the platform's cache directory."""
+    named = os.environ.get("MESHINFER_CACHE")
+    return Path(named) if named else platformdirs.user_cache_path("meshinfer", appauthor=False)
 
 
 def raise_open_files_limit() -> None:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
+from pathlib import Path
 from typing import Literal
+
+AMD, INTEL, NVIDIA = 0x1002, 0x8086, 0x10DE
+"""PCI vendor ids."""
+_PCI_DEVICES = Path("/sys/bus/pci/devices")
 
 
 def system_name() -> str:
@@ -28,6 +34,18 @@ def user_id() -> int:
 def gpu_api() -> Literal["metal", "cuda"]:
     """How a GPU is programmed on this system."""
     return "metal" if is_macos() else "cuda"
+
+
+def display_vendors() -> frozenset[int] | None:
+    """The vendors of the display controllers on the PCI bus, which Linux knows without a driver. None on other systems."""
+    if not is_linux():
+        return None
+    found: set[int] = set()
+    for device in _PCI_DEVICES.glob("*"):
+        with suppress(OSError, ValueError):
+            if (device / "class").read_text().startswith("0x03"):
+                found.add(int((device / "vendor").read_text(), 16))
+    return frozenset(found)
 
 
 def has_unified_memory(platform: str | None = None) -> bool:

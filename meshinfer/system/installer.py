@@ -13,24 +13,35 @@ INSTALL_SECONDS = 3600.0
 """CUDA's libraries have 1.7 GB."""
 
 
+def _uv() -> str | None:
+    """The path of uv, if this environment has no pip."""
+    return None if find_spec("pip") else shutil.which("uv")
+
+
+def pip_command() -> list[str]:
+    """The command that runs pip with this Python, also in an environment of uv."""
+    pip = [uv, "tool", "run", "--python", sys.executable, "pip"] if (uv := _uv()) else [sys.executable, "-m", "pip"]
+    return [*pip, "--disable-pip-version-check"]
+
+
+def installer_environment() -> dict[str, str]:
+    """This process's environment, without the settings that would make pip install elsewhere."""
+    elsewhere = {"PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON"}
+    return {name: value for name, value in without_secrets().items() if name not in elsewhere} | {"PIP_USER": "0"}
+
+
 def install_packages(*arguments: str) -> None:
     """Run pip with the user's index, or uv in an environment without pip.
 
     Raises:
         MeshinferError: it fails.
     """
-    installer = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install"]
-    if find_spec("pip") is None and (uv := shutil.which("uv")):
-        installer = [uv, "pip", "install", "--python", sys.executable]
-    elsewhere = {"PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON"}
-    environment = {name: value for name, value in without_secrets().items() if name not in elsewhere} | {
-        "PIP_USER": "0"
-    }
+    installer = [uv, "pip", "install", "--python", sys.executable] if (uv := _uv()) else [*pip_command(), "install"]
     command = [*installer, "--only-binary=:all:", *arguments]
     try:
         # The installer's progress goes to standard error, since an engine job prints its result on standard output.
         # It keeps standard input, because it may ask for the login of a package index.
-        done = run_tool(command, INSTALL_SECONDS, env=environment, stdin=None, stdout=2)
+        done = run_tool(command, INSTALL_SECONDS, env=installer_environment(), stdin=None, stdout=2)
     except TimeoutError as error:
         raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
     if done.returncode != 0:

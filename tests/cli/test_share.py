@@ -141,3 +141,4 @@ def test_a_laptop_without_internet_gets_meshinfer_with_one_line(tmp_path: Path):
     command = tmp_path / ".local" / "bin" / "meshinfer"
     done = subprocess.run([command, "version"], env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=True)
     assert done.stdout.startswith("meshinfer ")
+    assert "llama.cpp is installed" in installed.stdout

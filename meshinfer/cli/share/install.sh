@@ -37,7 +37,7 @@ exec(web.build_opener(web.ProxyHandler({})).open(sys.argv[1] + "/fetch.py").read
     pip=$(ls "$scratch"/pip-*.whl)
     install() { "$app/bin/python" "$pip/pip" --disable-pip-version-check --quiet install --no-cache-dir \
         --no-index --find-links "$scratch" "$@"; }
-    install --upgrade meshinfer
+    install --upgrade meshinfer pip # pip installs extras later
     install --force-reinstall --no-deps meshinfer # the same version can have other files
     # Loads the largest libraries, and prepares the CPU kernels that came along.
     "$app/bin/python" -c 'import meshinfer.transport.libp2p' &&
@@ -45,6 +45,13 @@ exec(web.build_opener(web.ProxyHandler({})).open(sys.argv[1] + "/fetch.py").read
         say "A library of this system is missing (see above). Its packages are on the installation medium of the system."
         exit 1
     }
+    # The other laptop's llama.cpp may be built for another GPU or processor. An earlier installation's build stays.
+    for wheel in "$scratch"/llama_cpp_python-*.whl; do
+        if [ -f "$wheel" ] && ! "$app/bin/python" -c 'import sys; from meshinfer.models.formats import extras
+sys.exit(extras.LLAMA not in extras.installed_extras())'; then
+            PIP_NO_INDEX=1 PIP_FIND_LINKS=$scratch "$app/bin/meshinfer" engine install --wheel "$wheel" || say "Going on without it."
+        fi
+    done
 
     if [ -e "$command" ] && [ ! -L "$command" ]; then
         command=$app/bin/meshinfer

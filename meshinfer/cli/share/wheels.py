@@ -25,6 +25,7 @@ from packaging.utils import canonicalize_name
 
 import meshinfer
 from meshinfer.base.errors import Refused
+from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.system.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
@@ -33,7 +34,7 @@ _SOURCE_WHEEL = "Wheel-Version: 1.0\nGenerator: meshinfer share\nRoot-Is-Purelib
 
 
 def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
-    """The installed packages that `name` needs on this machine, and itself.
+    """The installed packages that `name` needs on this machine, and itself. meshinfer takes llama.cpp along.
 
     Raises:
         Refused: one is missing.
@@ -41,6 +42,8 @@ def needed(name: str = "meshinfer") -> list[metadata.Distribution]:
     found: dict[str, metadata.Distribution] = {}
     seen: set[tuple[str, str]] = set()
     wanted = [(name, "")]
+    if name == "meshinfer" and LLAMA in installed_extras():
+        wanted.append((LLAMA_PACKAGE, ""))
     while wanted:
         package, extra = one = wanted.pop()
         if one in seen:

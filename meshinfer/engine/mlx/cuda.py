@@ -20,8 +20,9 @@ from pathlib import Path
 import filelock
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.mlx.cpu.build import cache_directory, spare_mlx
+from meshinfer.engine.mlx.cpu.build import spare_mlx
 from meshinfer.system import nvidia
+from meshinfer.system.files import cache_directory
 from meshinfer.system.installer import install_packages
 
 

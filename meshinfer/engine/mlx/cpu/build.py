@@ -25,9 +25,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import filelock
-import platformdirs
 
-from meshinfer.system.cpu import cpu_info
+from meshinfer.system.cpu import cpu_info, processor_flags
+from meshinfer.system.files import cache_directory
 from meshinfer.system.host import is_linux
 from meshinfer.system.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
@@ -103,12 +103,6 @@ def _sources_digest() -> str:
     return digest.hexdigest()
 
 
-def cache_directory() -> Path:
-    """Where built files are kept: MESHINFER_CACHE, or the platform's cache directory."""
-    named = os.environ.get("MESHINFER_CACHE")
-    return Path(named) if named else platformdirs.user_cache_path("meshinfer", appauthor=False)
-
-
 def spare_mlx() -> Path:
     """The directory of MLX's CPU build where the installed one is for CUDA (`engine.mlx.cuda`)."""
     return cache_directory() / f"mlx-cpu-{metadata.version('mlx')}-{platform.machine()}" / "mlx"
@@ -134,13 +128,6 @@ def compiler_options(level: str) -> tuple[str, ...]:
 def levels_for(family: str, flags: set[str]) -> list[str]:
     """Levels that a processor of this family with these flags can run, fastest first."""
     return [level for level, needed in LEVELS.get(family, {}).items() if needed <= flags]
-
-
-def processor_flags(cpuinfo: str) -> set[str]:
-    """The flags that all cores have, from the text of /proc/cpuinfo. Arm calls them features."""
-    lines = (line for line in cpuinfo.splitlines() if line.startswith(("flags", "Features")))
-    cores = [set(line.partition(":")[2].split()) for line in lines]
-    return cores[0].intersection(*cores) if cores else set()
 
 
 def built_library() -> Path | None:

@@ -1,0 +1,1 @@
+"""`meshinfer engine`: installs llama.cpp in the build that suits this machine."""

@@ -1,0 +1,160 @@
+"""Chooses the builds of llama.cpp that suit a machine, best first.
+
+A build is a backend and, if one fits, the folder of the binding's wheel index that has it. The requirements of those wheels
+are from the README of llama-cpp-python.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shutil
+from contextlib import suppress
+from ctypes.util import find_library
+from dataclasses import dataclass
+from enum import StrEnum
+from importlib import metadata
+from pathlib import Path
+
+from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
+from meshinfer.system import nvidia
+from meshinfer.system.cpu import cpu_flags
+from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors, system_name
+
+
+class Backend(StrEnum):
+    """What llama.cpp computes on. Every build includes the CPU."""
+
+    CUDA = "cuda"
+    ROCM = "rocm"
+    VULKAN = "vulkan"
+    METAL = "metal"
+    CPU = "cpu"
+
+
+LIBRARIES = {Backend.CUDA: "cuda", Backend.ROCM: "hip", Backend.VULKAN: "vulkan", Backend.METAL: "metal"}
+"""Each GPU backend's name in ggml: of its library, and in upper case of its CMake option."""
+COMPILERS = {Backend.CUDA: "nvcc", Backend.ROCM: "hipcc", Backend.VULKAN: "glslc"}
+"""What compiles a backend's kernels. Metal's are compiled at run time."""
+WHEEL_FLAGS = frozenset({"avx2", "bmi2", "f16c", "fma"})
+"""The x86 instructions of ggml's portable build, which processors have since 2013."""
+
+_CUDA_WHEELS = (("cu132", 13, 595, 7.5), ("cu130", 13, 580, 7.5), ("cu124", 12, 550, 6.0), ("cu121", 12, 530, 6.0),
+                ("cu118", 11, 520, 6.0))  # fmt: skip
+"""Folder, major version of the CUDA runtime, least driver and least compute capability."""
+_NEWEST_FOR_CUDA_11 = 8.9
+
+
+@dataclass(frozen=True, slots=True)
+class Build:
+    """A backend, and where the index has its wheel."""
+
+    backend: Backend
+    folder: str
+    """Empty: no wheel of the index runs on the machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """What decides the builds."""
+
+    system: str
+    is_arm: bool = False
+    runs_wheels: bool = True
+    """False for an x86 processor without `WHEEL_FLAGS`."""
+    nvidia_gpus: tuple[nvidia.Gpu, ...] = ()
+    cuda_runtimes: frozenset[int] = frozenset()
+    """Major versions of the cuBLAS libraries that a wheel would find. A driver does not include them."""
+    has_rocm: bool = False
+    has_gpu: bool = False
+    """Of AMD, Intel or NVIDIA, discrete or integrated."""
+    has_vulkan: bool = False
+    """Whether Vulkan's loader is installed."""
+
+
+def this_machine() -> Machine:
+    """Look at the GPUs and their libraries. Blocks."""
+    gpus: tuple[nvidia.Gpu, ...] = ()
+    with suppress(nvidia.NoDriver):
+        gpus = nvidia.list_gpus()
+    vendors, flags = display_vendors(), cpu_flags()
+    has_vulkan = bool(find_library("vulkan") or find_library("vulkan-1"))
+    is_arm = platform.machine().lower() in {"arm64", "aarch64"}
+    return Machine(
+        system_name(),
+        is_arm=is_arm,
+        runs_wheels=is_arm or not flags or flags >= WHEEL_FLAGS,
+        nvidia_gpus=gpus,
+        cuda_runtimes=_cuda_runtimes() if gpus else frozenset(),
+        has_rocm=(vendors is None or AMD in vendors) and bool(find_library("hipblas") or os.environ.get("HIP_PATH")),
+        has_gpu=bool(gpus) or (has_vulkan if vendors is None else bool(vendors & {AMD, INTEL, NVIDIA})),
+        has_vulkan=has_vulkan,
+    )
+
+
+def _cuda_runtimes() -> frozenset[int]:
+    names = [find_library("cublas") or ""]
+    if toolkit := os.environ.get("CUDA_PATH"):
+        names += [path.name for path in Path(toolkit).glob("bin/**/cublas64_*.dll")]
+    return frozenset(
+        major for major in (11, 12, 13) for name in names if f".so.{major}" in name or f"_{major}.dll" in name
+    )
+
+
+def builds_for(machine: Machine) -> list[Build]:
+    """The builds that may run on `machine`, fastest first. The last one needs no GPU driver."""
+    if machine.system == "darwin":
+        return [build_of(Backend.METAL if machine.is_arm else Backend.CPU, machine)]
+    fits = {
+        Backend.CUDA: bool(machine.nvidia_gpus and machine.cuda_runtimes),
+        Backend.ROCM: machine.has_rocm,
+        Backend.VULKAN: machine.has_gpu and machine.has_vulkan,
+        Backend.CPU: True,
+    }
+    return [build_of(backend, machine) for backend, is_fit in fits.items() if is_fit]
+
+
+def build_of(backend: Backend, machine: Machine) -> Build:
+    """The build with this backend for `machine`."""
+    if not machine.runs_wheels:
+        return Build(backend, "")
+    if backend is Backend.ROCM:
+        return Build(backend, "hip-radeon" if machine.system == "win32" else "rocm72")
+    return Build(backend, _cuda_folder(machine) if backend is Backend.CUDA else backend.value)
+
+
+def _cuda_folder(machine: Machine) -> str:
+    """The newest wheel that the runtime, the driver and all GPUs support. A capability of 0 is not known."""
+    capabilities = [gpu.capability for gpu in machine.nvidia_gpus if gpu.capability]
+    for folder, major, driver, least in _CUDA_WHEELS:
+        most = _NEWEST_FOR_CUDA_11 if major == 11 else float("inf")
+        if (
+            major in machine.cuda_runtimes
+            and all(gpu.driver >= driver for gpu in machine.nvidia_gpus)
+            and all(least <= each <= most for each in capabilities)
+        ):
+            return folder
+    return ""
+
+
+def missing_tool(backend: Backend) -> str:
+    """What this machine lacks to compile `backend`; empty if nothing. pip brings CMake and Ninja."""
+    has_compiler = os.environ.get("CXX") or any(map(shutil.which, ("c++", "g++", "clang++")))
+    if not has_compiler and system_name() != "win32":  # CMake finds Visual Studio, which is not on the PATH
+        return "a C++ compiler"
+    compiler = COMPILERS.get(backend, "")
+    return compiler if compiler and not shutil.which(compiler) else ""
+
+
+def backend_of(files: list[str]) -> Backend:
+    """The backend of the package with these files."""
+    found = (backend for backend, name in LIBRARIES.items() if any(f"ggml-{name}." in file for file in files))
+    return next(found, Backend.CPU)
+
+
+def installed_backend() -> Backend | None:
+    """The backend of the extra `llama`; None if that is not installed."""
+    if LLAMA not in installed_extras():
+        return None
+    libraries = Path(str(metadata.distribution(LLAMA_PACKAGE).locate_file("llama_cpp/lib")))
+    return backend_of([path.name for path in libraries.glob("*")])

@@ -1,0 +1,89 @@
+"""The commands `meshinfer engine list` and `meshinfer engine install`."""
+
+from __future__ import annotations
+
+from importlib import metadata
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.cli.engine.builds import Backend, installed_backend
+from meshinfer.cli.extras import INDEX_VARIABLE, await_announcement
+from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
+from meshinfer.cli.terminal import Table, out, print_json
+from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
+from meshinfer.topology.placement import DEFAULT_ENGINE
+
+# ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
+
+app = App(help="List the engines, and install llama.cpp as a second one.", no_args_is_help=True)
+
+
+@app.command("list")
+def list_engines(as_json: JsonOption = False) -> None:
+    """List the engines, and whether this machine has them."""
+    backend = installed_backend()
+    mlx = next((each.version for each in metadata.distributions(name="mlx")), "")
+    engines = [
+        {"name": DEFAULT_ENGINE, "installed": bool(mlx), "version": mlx, "backend": ""},
+        {"name": LLAMA, "installed": backend is not None, "version": LLAMA_VERSION, "backend": backend or ""},
+    ]
+    if as_json:
+        print_json(engines)
+        return
+    table = Table("ENGINE", "HERE", "", folds=("",))
+    table.add_row(DEFAULT_ENGINE, "yes" if mlx else "", f"MLX {mlx}")
+    build = f"built for {backend}" if backend else "`meshinfer engine install` adds it"
+    table.add_row(LLAMA, "yes" if backend else "", f"llama.cpp of llama-cpp-python {LLAMA_VERSION}; {build}")
+    out.print(table, crop=False)
+
+
+@app.command()
+def install(
+    name: Annotated[
+        str, typer.Argument(metavar="[ENGINE]", help="llama, the only optional one.", show_default=False)
+    ] = LLAMA,
+    backend: Annotated[
+        Backend | None,
+        typer.Option("--backend", case_sensitive=False, help="Take this one, not the best that works here."),
+    ] = None,
+    compiles: Annotated[bool, typer.Option("--compile", help="Compile it, with the options in CMAKE_ARGS.")] = False,
+    index: Annotated[
+        str, typer.Option("--index", metavar="URL", envvar=INDEX_VARIABLE, help="A mirror of the wheel index.")
+    ] = "",
+    wheel: Annotated[
+        Path | None, typer.Option("--wheel", metavar="FILE", exists=True, dir_okay=False, help="Install this wheel.")
+    ] = None,
+    home: HomeOption = None,
+    api_key: ApiKeyOption = "",
+) -> None:
+    """Install llama.cpp for this machine's GPU or CPU. A running agent uses it without a restart."""
+    from meshinfer.cli.engine.install import install_llama
+
+    if name.casefold() not in {LLAMA, "llama.cpp"}:
+        raise BadInput(f"there is no engine {name!r} to install", expected=f"{LLAMA}; MLX comes with meshinfer")
+    if wheel and (backend or compiles):
+        raise BadInput("--wheel together with --backend or --compile", expected="only one way to get it")
+    if index and not index.startswith(("http://", "https://")):
+        raise BadInput(f"the index {index!r} is no URL", expected="one that begins with https:// or http://")
+    installed = _install_file(wheel) if wheel else install_llama(backend, index=index, compiles=compiles)
+    await_announcement(LLAMA, home_or_default(home), api_key)
+    out.print(f"llama.cpp is installed, built for {installed}.")
+
+
+def _install_file(wheel: Path) -> Backend:
+    from meshinfer.cli.engine.install import install_requirements, install_wheel
+    from meshinfer.cli.engine.wheels import try_wheel, wheel_backend
+
+    wheel_backend(wheel)
+    install_requirements()
+    try:
+        try_wheel(wheel, needs_gpu=False)
+    except MeshinferError as error:
+        raise BadInput(
+            f"this build of llama.cpp does not run here: {error.what}",
+            do="run `meshinfer engine install` when the internet can be reached",
+        ) from error
+    return install_wheel(wheel.absolute())

@@ -1,0 +1,124 @@
+"""Installs the best build of llama.cpp that works on this machine.
+
+A GPU's wheel comes first, then compiling for a GPU, then the CPU's wheel, then compiling for the CPU. What is installed stays
+until another build has passed its trial.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.cli.engine import wheels
+from meshinfer.cli.engine.builds import (
+    Backend,
+    Build,
+    build_of,
+    builds_for,
+    installed_backend,
+    missing_tool,
+    this_machine,
+)
+from meshinfer.cli.progress import bars
+from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.models.progress import Progress
+from meshinfer.system.host import is_linux, is_macos
+from meshinfer.system.installer import install_packages
+
+REQUIREMENTS = ("diskcache>=5.6.1",)
+"""What the binding imports beyond meshinfer's own requirements."""
+
+
+def install_llama(backend: Backend | None = None, *, index: str = "", compiles: bool = False) -> Backend:
+    """Install llama.cpp, unless this machine has its best build already. Returns the backend that it has then.
+
+    Args:
+        backend: take this one, even if it finds no GPU.
+        index: a mirror of the binding's wheel index.
+        compiles: do not ask an index, and replace what is installed.
+
+    Raises:
+        MeshinferError: no build works.
+    """
+    machine, present = this_machine(), None if compiles else installed_backend()
+    builds = [build_of(backend, machine)] if backend else builds_for(machine)
+    backends = [build.backend for build in builds]
+    if present is not None and present in backends:
+        builds = builds[: backends.index(present)]
+    if builds:
+        install_requirements()
+    found = _first_working(builds, "" if compiles else index or wheels.INDEX, is_chosen=backend is not None)
+    if found is None and present is not None and present in backends:
+        return present
+    if found is None:
+        raise MeshinferError("llama.cpp could not be installed, for the reasons above", do=_remedy(backends[-1]))
+    installed = install_wheel(found)
+    if installed is Backend.CPU and backend is None and machine.has_gpu and not is_macos():
+        advice = "its driver's Vulkan package" + (" (Debian: mesa-vulkan-drivers)" if is_linux() else "")
+        err.print(
+            f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
+        )
+    return installed
+
+
+def install_requirements() -> None:
+    """Install `REQUIREMENTS`, without which a wheel cannot be tried."""
+    install_packages("--quiet", *REQUIREMENTS)
+
+
+def install_wheel(wheel: Path) -> Backend:
+    """Replace the installed build with a wheel that has passed its trial."""
+    install_packages("--quiet", "--no-deps", "--force-reinstall", str(wheel))
+    return wheels.wheel_backend(wheel)
+
+
+def _first_working(builds: Sequence[Build], index: str, *, is_chosen: bool) -> Path | None:
+    """The first wheel that passes its trial. Tells why each one before it does not."""
+    ways = [(build, compiles) for build in builds for compiles in (False, True)]
+    for build, compiles in sorted(ways, key=lambda way: (way[0].backend is Backend.CPU, way[1])):
+        if not compiles and not (index and build.folder):
+            continue
+        try:
+            wheel = _compiled(build.backend) if compiles else _fetched(index, build.folder)
+            wheels.try_wheel(wheel, needs_gpu=not is_chosen and build.backend not in (Backend.CPU, Backend.METAL))
+        except (MeshinferError, OSError) as error:
+            why = error.what if isinstance(error, MeshinferError) else str(error)
+            what = f"No {build.backend} build" if compiles else f"No {build.backend} wheel"
+            err.print(printable(f"{what}: {why}."), markup=False, soft_wrap=True)
+            index = "" if isinstance(error, PeerLost) else index
+        else:
+            return wheel
+    return None
+
+
+def _fetched(index: str, folder: str) -> Path:
+    what = f"downloading llama.cpp for {folder}"
+    with bars() as show:
+        return wheels.fetch_wheel(index, folder, lambda done, total: show(Progress(what, done, total)))
+
+
+def _compiled(backend: Backend) -> Path:
+    if wheel := wheels.compiled_wheel(backend):
+        return wheel
+    with Steps() as steps:
+
+        def report(done: int, total: int) -> None:
+            step = 1 if err.can_redraw else 10
+            steps.tell(f"compiling llama.cpp for {backend}: {100 * done // max(total, 1) // step * step} %")
+
+        if not missing_tool(backend):
+            steps.tell(
+                f"compiling llama.cpp for {backend}, once; it takes {'about five minutes' if backend is Backend.CPU else 'ten minutes or more'} …"
+            )
+        return wheels.build_wheel(backend, report)
+
+
+def _remedy(backend: Backend) -> str:
+    tool = missing_tool(backend)
+    if tool == "a C++ compiler":
+        tool += " (`xcode-select --install`)" if is_macos() else " (Debian: `apt-get install g++`)"
+    elif backend is Backend.VULKAN:
+        tool = "Vulkan's tools (Debian: `apt-get install glslc libvulkan-dev spirv-headers`)"
+    online = "run it again when the internet can be reached"
+    return f"{online}, or after installing {tool}" if tool else f"{online}, or let another laptop run `meshinfer share`"

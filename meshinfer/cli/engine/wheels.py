@@ -1,0 +1,263 @@
+"""Gets a wheel of llama-cpp-python from its index or the compiler, and tries it before it is installed.
+
+Wheels stay in the cache directory, so another environment on this machine neither downloads nor compiles them again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import re
+import shlex
+import sys
+import tempfile
+import zipfile
+from collections.abc import Callable
+from html.parser import HTMLParser
+from pathlib import Path
+from urllib.parse import unquote, urldefrag, urljoin
+
+import filelock
+import httpx
+import psutil
+from packaging.tags import sys_tags
+from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
+
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
+from meshinfer.base.units import GIB
+from meshinfer.cli.engine.builds import LIBRARIES, WHEEL_FLAGS, Backend, backend_of, missing_tool
+from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.models.sources.http_download import download, one_line, open_client
+from meshinfer.system.cpu import cpu_flags, usable_cores
+from meshinfer.system.files import cache_directory
+from meshinfer.system.installer import installer_environment, pip_command
+from meshinfer.system.processes import run_tool, start_child, wait_watched, without_secrets
+
+INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
+SOURCE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
+"""Of the source package of `LLAMA_VERSION` on PyPI."""
+
+Report = Callable[[int, int], None]
+"""Called with the bytes or steps that are done, and their total or 0."""
+
+_INDEX_SECONDS = 10.0
+_COMPILE_SECONDS = 6 * 3600.0
+"""The CPU backend takes 8 minutes of one core; CUDA's kernels can take hours on a laptop."""
+_COMPILER_BYTES = 2 * GIB
+_TRIAL_SECONDS = 120.0
+_HOOK = "set(LLAMA_BUILD_COMMON OFF)\n"
+"""The binding forces this library on, but does not install it."""
+_STEP = re.compile(rb"^\s*\[(?:(\d+)/(\d+)|\s*(\d+)%)\]", re.MULTILINE)
+"""Of Ninja or Make."""
+_TRIAL = """
+import llama_cpp as library
+library.llama_backend_init()
+print(library.llama_print_system_info().decode(), "| GPU =", int(library.llama_supports_gpu_offload()))
+"""
+_FLAGS = {"AVX": "avx", "AVX2": "avx2", "AVX512": "avx512f", "AVX_VNNI": "avx_vnni", "AVX512_VNNI": "avx512_vnni",
+          "AVX512_BF16": "avx512_bf16", "AMX_INT8": "amx_int8", "DOTPROD": "asimddp", "MATMUL_INT8": "i8mm", "SVE": "sve"}  # fmt: skip
+"""ggml's names of instruction sets, and Linux's."""
+
+
+def _directory(name: str) -> Path:
+    directory = cache_directory() / f"{LLAMA_PACKAGE}-{LLAMA_VERSION}" / name
+    directory.mkdir(parents=True, exist_ok=True)
+    return directory
+
+
+def _fits(name: str) -> bool:
+    """Whether this file is a wheel of the pinned version for this Python."""
+    try:
+        package, version, _, tags = parse_wheel_filename(name)
+    except InvalidWheelFilename:
+        return False
+    is_pinned = (package, version.public) == (canonicalize_name(LLAMA_PACKAGE), LLAMA_VERSION)
+    return is_pinned and not tags.isdisjoint(sys_tags())
+
+
+def _cached(directory: Path) -> Path | None:
+    return next((path for path in sorted(directory.glob("*.whl")) if _fits(path.name)), None)
+
+
+# --- the index ------------------------------------------------------------------------------------
+
+
+class _Links(HTMLParser):
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.found += [value for name, value in attrs if (tag, name) == ("a", "href") and value]
+
+
+def fetch_wheel(index: str, folder: str, report: Report) -> Path:
+    """The wheel for this Python from a folder of a simple index (PEP 503). A stopped download continues.
+
+    Raises:
+        PeerLost: the index cannot be reached. MeshinferError: it has no such wheel, or the download is damaged.
+    """
+    directory = _directory(f"{folder}-{_short_digest(index)}")
+    with filelock.FileLock(directory / "lock"):
+        if wheel := _cached(directory):
+            return wheel
+        try:
+            return _download(f"{index.rstrip('/')}/{folder}/{LLAMA_PACKAGE}/", directory, report)
+        except httpx.HTTPStatusError as error:
+            raise MeshinferError(f"{error.request.url} answers {error.response.status_code}") from error
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            raise PeerLost(f"{index} cannot be reached: {one_line(error)}") from error
+
+
+def _download(page_url: str, directory: Path, report: Report) -> Path:
+    with open_client() as client:
+        page = client.get(page_url, timeout=_INDEX_SECONDS).raise_for_status()
+        links = _Links()
+        links.feed(page.text)
+        urls = {_name(link): urljoin(str(page.url), link) for link in links.found}
+        name = next(filter(_fits, urls), None)
+        if name is None:
+            raise MeshinferError(f"the index has no wheel of version {LLAMA_VERSION} for this system")
+        url, fragment = urldefrag(urls[name])
+        head = client.head(url)
+        size = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
+        half = directory / f"{name}.part"
+        download(client, url, half, None, lambda done: report(done, size))
+    with half.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    if (fragment.startswith("sha256=") and fragment != f"sha256={digest}") or not zipfile.is_zipfile(half):
+        half.unlink()
+        raise MeshinferError(f"{name} was damaged in the download")
+    return half.replace(directory / name)
+
+
+def _name(link: str) -> str:
+    return Path(unquote(link.partition("#")[0].partition("?")[0])).name
+
+
+# --- the compiler ---------------------------------------------------------------------------------
+
+
+def cmake_arguments(backend: Backend) -> list[str]:
+    """The options of a build. Those in CMAKE_ARGS come last, so they win."""
+    arguments = ["-DLLAVA_BUILD=OFF"]
+    if backend in LIBRARIES:
+        arguments.append(f"-DGGML_{LIBRARIES[backend].upper()}=ON")
+    if cpu_flags() >= WHEEL_FLAGS and backend is not Backend.CUDA:  # nvcc would compile for every GPU
+        arguments.append("-DGGML_NATIVE=OFF")  # as the index's wheels, so that `meshinfer share` can pass it on
+    return [*arguments, *shlex.split(os.environ.get("CMAKE_ARGS", ""))]
+
+
+def compiled_wheel(backend: Backend) -> Path | None:
+    """The wheel that `build_wheel` has left in the cache."""
+    return _cached(_build_directory(backend))
+
+
+def _build_directory(backend: Backend) -> Path:
+    arguments = cmake_arguments(backend)
+    processor = [] if "-DGGML_NATIVE=OFF" in arguments else sorted(cpu_flags())
+    return _directory(f"{backend}-compiled-{_short_digest(repr((arguments, platform.libc_ver(), processor)))}")
+
+
+def build_wheel(backend: Backend, report: Report = lambda _done, _total: None) -> Path:
+    """Compile the source package from the user's package index.
+
+    Raises:
+        MeshinferError: a tool is missing, or the build fails.
+    """
+    directory = _build_directory(backend)
+    log = directory / "build.log"
+    with filelock.FileLock(directory / "lock"), tempfile.TemporaryDirectory(dir=directory) as scratch:
+        if wheel := _cached(directory):
+            return wheel
+        if tool := missing_tool(backend):
+            raise MeshinferError(f"compiling needs {tool}")
+        code = _compile(backend, Path(scratch), log, report)
+        if code != 0 or not (wheel := _cached(Path(scratch))):
+            raise MeshinferError(f"compiling failed: {_first_error(log)} (all output is in {log})")
+        log.unlink()
+        return wheel.replace(directory / wheel.name)
+
+
+def _compile(backend: Backend, scratch: Path, log: Path, report: Report) -> int:
+    hook, requirement = scratch / "hook.cmake", scratch / "requirement.txt"
+    hook.write_text(_HOOK, encoding="utf-8")
+    requirement.write_text(f"{LLAMA_PACKAGE}=={LLAMA_VERSION} --hash=sha256:{SOURCE_SHA256}\n", encoding="utf-8")
+    jobs = max(1, min(usable_cores(), psutil.virtual_memory().available // _COMPILER_BYTES))
+    # A list with semicolons, because the path may contain spaces.
+    arguments = ";".join([f"-DCMAKE_PROJECT_llama_cpp_INCLUDE={hook.as_posix()}", *cmake_arguments(backend)])
+    environment = {"CMAKE_BUILD_PARALLEL_LEVEL": str(jobs)} | installer_environment()
+    environment |= {"CMAKE_ARGS": "", "SKBUILD_CMAKE_ARGS": arguments}
+    # pip's own cache of wheels ignores the CMake options.
+    options = ["--verbose", "--no-deps", "--no-cache-dir", f"--no-binary={LLAMA_PACKAGE}", f"--wheel-dir={scratch}"]
+    command = [*pip_command(), "wheel", *options, "--requirement", str(requirement)]
+    with log.open("wb") as output, log.open("rb") as written:
+
+        def look() -> None:
+            if steps := _STEP.findall(written.read()):
+                done, total, percent = steps[-1]
+                report(int(done or percent), int(total or 100))
+
+        # In the terminal's process group, so that Ctrl-C ends the compilers too.
+        process, _ = start_child(command, stdout=output, stderr=output, env=environment, start_new_session=False)
+        return wait_watched(process, _COMPILE_SECONDS, "compiling llama.cpp", look, do=f"look at {log}")
+
+
+def _first_error(log: Path) -> str:
+    lines = [line.strip() for line in log.read_text(encoding="utf-8", errors="replace").splitlines() if line.strip()]
+    for index, line in enumerate(lines):
+        if re.search(r"CMake Error|\berror:|^ERROR:", line):
+            return " ".join(lines[index : index + (2 if line.endswith(":") else 1)])[:300]
+    return lines[-1][:300] if lines else "no message"
+
+
+def _short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+# --- the trial ------------------------------------------------------------------------------------
+
+
+def wheel_backend(wheel: Path) -> Backend:
+    """The backend in a wheel.
+
+    Raises:
+        BadInput: it is no wheel of the pinned version for this Python.
+    """
+    if not (_fits(wheel.name) and zipfile.is_zipfile(wheel)):
+        raise BadInput(
+            f"{wheel} cannot be installed", expected=f"a wheel of {LLAMA_PACKAGE} {LLAMA_VERSION} for this system"
+        )
+    with zipfile.ZipFile(wheel) as archive:
+        return backend_of([name for name in archive.namelist() if name.startswith("llama_cpp/lib/")])
+
+
+def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
+    """Load a wheel's libraries in another process, without installing it.
+
+    Raises:
+        MeshinferError: they do not load, need another processor, or find no GPU although they must.
+    """
+    with tempfile.TemporaryDirectory(dir=_directory("trials")) as scratch:
+        try:
+            with zipfile.ZipFile(wheel) as archive:
+                archive.extractall(scratch, [name for name in archive.namelist() if not name.startswith("lib/")])
+            done = run_tool(
+                [sys.executable, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env=without_secrets() | {"PYTHONPATH": scratch}
+            )
+        except zipfile.BadZipFile as error:
+            raise MeshinferError(f"{wheel} is damaged: {error}") from error
+        except TimeoutError as error:
+            raise MeshinferError("its library hangs when it is loaded") from error
+    if done.returncode != 0:
+        lines = done.stderr.strip().splitlines() if done.returncode == 1 else []
+        raise MeshinferError(
+            f"its library does not load: {lines[-1].rpartition(chr(39) + ': ')[2][:300] if lines else 'it crashes'}"
+        )
+    features = set(re.findall(r"(\w+) = 1\b", done.stdout))
+    flags = cpu_flags()
+    if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
+        raise MeshinferError(f"it needs a processor with {', '.join(lacking)}")
+    if needs_gpu and "GPU" not in features:
+        raise MeshinferError("it finds no GPU")

@@ -1,0 +1,227 @@
+"""`meshinfer engine install` takes the best build that works. The index is a local server; machines and pip are faked."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+import sys
+import threading
+import zipfile
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from importlib import metadata
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from meshinfer.base.errors import MissingExtra
+from meshinfer.cli import extras as offer
+from meshinfer.cli.app import app
+from meshinfer.cli.engine import builds, install, wheels
+from meshinfer.cli.engine.builds import Backend, Machine, builds_for
+from meshinfer.cli.share.wheels import needed, pack
+from meshinfer.cli.terminal import err
+from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.system.nvidia import Gpu
+
+WHEEL = f"llama_cpp_python-{LLAMA_VERSION}-py3-none-any.whl"
+
+
+def nvidia_pc(driver: float, capability: float, *runtimes: int, system: str = "linux") -> Machine:
+    gpu = Gpu(0, "GPU-0", "GeForce", driver=driver, capability=capability)
+    return Machine(system, nvidia_gpus=(gpu,), cuda_runtimes=frozenset(runtimes), has_gpu=True, has_vulkan=True)
+
+
+GAMING_PC = nvidia_pc(581.1, 8.9, 13)
+
+
+@pytest.mark.parametrize(
+    ("machine", "folders"),
+    [
+        (Machine("darwin", is_arm=True), ["metal"]),
+        (Machine("linux"), ["cpu"]),
+        (Machine("linux", has_vulkan=True), ["cpu"]),
+        (Machine("linux", has_gpu=True, has_vulkan=True), ["vulkan", "cpu"]),
+        (Machine("linux", has_gpu=True, has_vulkan=True, has_rocm=True), ["rocm72", "vulkan", "cpu"]),
+        (Machine("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["hip-radeon", "vulkan", "cpu"]),
+        (Machine("linux", runs_wheels=False), [""]),
+        (GAMING_PC, ["cu130", "vulkan", "cpu"]),
+        (nvidia_pc(581.1, 8.9, system="win32"), ["vulkan", "cpu"]),
+        (nvidia_pc(581.1, 6.1, 12, 13), ["cu124", "vulkan", "cpu"]),
+        (nvidia_pc(535.0, 8.6, 12), ["cu121", "vulkan", "cpu"]),
+        (nvidia_pc(600.0, 12.0, 11), ["", "vulkan", "cpu"]),
+    ],
+)
+def test_the_builds_of_a_machine(machine: Machine, folders: list[str]):
+    assert [build.folder for build in builds_for(machine)] == folders
+
+
+class Index:
+    """A wheel index whose wheels have a substitute for the binding."""
+
+    def __init__(self, root: Path, url: str) -> None:
+        self.root, self.url = root, url
+
+    def add(self, folder: str, library: str = "cpu", *, gpu: bool = True, first: str = "", features: str = "") -> Path:
+        page = self.root / folder / LLAMA_PACKAGE / "index.html"
+        page.parent.mkdir(parents=True)
+        wheel = self.root / folder / WHEEL
+        with zipfile.ZipFile(wheel, "w") as archive:
+            archive.writestr(f"llama_cpp/lib/libggml-{library}.so", "")
+            functions = f"llama_print_system_info = lambda: b'{features}'\nllama_supports_gpu_offload = lambda: {gpu}"
+            archive.writestr("llama_cpp/__init__.py", f"{first}\nllama_backend_init = lambda: None\n{functions}")
+        others = ["llama_cpp_python-9.0-py3-none-any.whl", WHEEL.replace("any", "linux_sparc"), "notes.txt"]
+        links = [*others, f"{WHEEL}#sha256={hashlib.sha256(wheel.read_bytes()).hexdigest()}"]
+        page.write_text("".join(f'<a href="../{link}">wheel</a><br>' for link in links))
+        return wheel
+
+
+class _Quiet(SimpleHTTPRequestHandler):
+    def log_message(self, format: str, *args: object) -> None: ...  # noqa: A002
+
+
+@pytest.fixture
+def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Index]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(_Quiet, directory=str(tmp_path / "index"))) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setenv("MESHINFER_ENGINE_INDEX", url)
+        monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / "cache"))
+        monkeypatch.setenv("MESHINFER_HOME", str(tmp_path / "home"))
+        yield Index(tmp_path / "index", url)
+        server.shutdown()
+
+
+@pytest.fixture
+def installed(monkeypatch: pytest.MonkeyPatch) -> list[Backend]:
+    """The backends of the wheels that pip was given, on a gaming PC without a compiler."""
+    backends: list[Backend] = []
+
+    def pip(*arguments: str) -> None:
+        backends.extend(wheels.wheel_backend(Path(each)) for each in arguments if each.endswith(".whl"))
+
+    monkeypatch.setattr(install, "install_packages", pip)
+    monkeypatch.setattr(install, "installed_backend", lambda: backends[-1] if backends else None)
+    monkeypatch.setattr(install, "this_machine", lambda: GAMING_PC)
+    monkeypatch.setattr(builds, "shutil", SimpleNamespace(which=lambda _: None))
+    monkeypatch.delenv("CXX", raising=False)
+    return backends
+
+
+def run(*arguments: str):
+    return CliRunner().invoke(app, ["engine", "install", *arguments])
+
+
+def test_the_wheel_for_the_gpu_is_installed_once(index: Index, installed):
+    index.add("cu130", "cuda"), index.add("cpu")
+    for _ in range(2):
+        assert run().stdout == "llama.cpp is installed, built for cuda.\n"
+    assert installed == [Backend.CUDA]
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ({"first": "raise OSError('libcublas.so.13 is missing')"}, "does not load: OSError: libcublas.so.13"),
+        ({"first": "import os; os._exit(132)"}, "does not load: it crashes"),
+        ({"gpu": False}, "it finds no GPU"),
+        ({"features": "AVX2 = 1 | AVX512 = 1"}, "it needs a processor with AVX512"),
+    ],
+)
+def test_a_wheel_that_fails_its_trial_gives_way_to_the_next(index: Index, installed, monkeypatch, fault, reason):
+    monkeypatch.setattr(wheels, "cpu_flags", lambda: frozenset({"avx2"}))
+    index.add("cu130", "cuda", **fault), index.add("vulkan", "vulkan")
+    assert reason in run().stderr
+    assert installed == [Backend.VULKAN]
+
+
+def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):
+    wheel = index.add("cu130", "cuda")
+    whole = wheel.read_bytes()
+    wheel.write_bytes(whole.replace(b"True", b"None"))
+    index.add("cpu")
+    result = run()
+    assert "was damaged in the download" in result.stderr
+    assert "The GPU is not used" in result.stderr
+    wheel.write_bytes(whole)
+    run()
+    assert installed == [Backend.CPU, Backend.CUDA]
+
+
+def test_without_a_wheel_and_a_compiler_the_error_names_both_remedies(index: Index, installed):
+    result = run()
+    assert (result.exit_code, installed) == (1, [])
+    assert f"{index.url}/cpu/{LLAMA_PACKAGE}/ answers 404" in result.stderr
+    assert "when the internet can be reached, or after installing a C++ compiler" in result.stderr
+
+
+def test_a_chosen_backend_needs_no_gpu_and_a_failure_keeps_what_is_installed(index: Index, installed):
+    index.add("vulkan", "vulkan", gpu=False)
+    assert run("--backend", "Vulkan").exit_code == 0
+    assert run("--backend", "rocm").exit_code == 1
+    assert installed == [Backend.VULKAN]
+
+
+def test_without_a_wheel_it_compiles_with_progress_and_only_once(index: Index, installed, tmp_path, monkeypatch):
+    wheel, calls = index.add("elsewhere"), tmp_path / "calls"
+    program = f"""
+import os, shutil, sys, time
+print(os.environ["SKBUILD_CMAKE_ARGS"], file=open({str(calls)!r}, "a"))
+print("  [43/86] g++", flush=True)
+time.sleep(0.5)
+shutil.copy({str(wheel)!r}, next(each for each in sys.argv if "--wheel-dir" in each).partition("=")[2])
+"""
+    monkeypatch.setattr(wheels, "pip_command", lambda: [sys.executable, "-c", program])
+    monkeypatch.setenv("CXX", "g++")
+    monkeypatch.setenv("CMAKE_ARGS", "-DGGML_BLAS=ON")
+    assert "compiling llama.cpp for cpu: 50 %" in run().stderr
+    assert "compiling" not in run("--compile", "--backend", "cpu").stderr
+    assert installed == [Backend.CPU, Backend.CPU]
+    (arguments,) = calls.read_text().splitlines()
+    assert arguments.endswith(";-DGGML_BLAS=ON")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [(["mlx"], "no engine 'mlx' to install"), (["--index", "whl"], "is no URL"), (["--wheel", __file__], "a wheel of")],
+)
+def test_bad_arguments(index: Index, installed, arguments: list[str], reason: str):
+    result = run(*arguments)
+    assert (result.exit_code, installed) == (1, [])
+    assert reason in result.stderr
+
+
+def test_a_command_in_a_terminal_offers_the_engine_and_goes_on(index: Index, installed, tmp_path, monkeypatch):
+    def action() -> str:
+        if not installed:
+            raise MissingExtra("a/b needs llama.cpp", do="run `meshinfer engine install`")
+        return "answer"
+
+    index.add("cu130", "cuda")
+    monkeypatch.setattr(offer, "installed_extras", tuple)
+    monkeypatch.setattr(offer, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
+    monkeypatch.setattr(offer, "err", SimpleNamespace(is_terminal=True, print=err.print))
+    monkeypatch.setattr(offer.typer, "confirm", lambda *_, **__: True)
+    assert offer.offering_extra(action, tmp_path, "") == "answer"
+
+
+def test_the_engine_is_listed_and_shared():
+    listed = json.loads(CliRunner().invoke(app, ["engine", "list", "--json"]).stdout)
+    assert [(each["name"], each["installed"]) for each in listed] == [("mlx", True), ("llama", True)]
+    assert {"llama_cpp_python", "diskcache"} <= {each.name.replace("-", "_") for each in needed()}
+
+
+@pytest.mark.slow
+def test_the_real_wheel_comes_from_an_index_and_passes_its_trial(index: Index, tmp_path: Path):
+    folder = index.root / "cpu" / LLAMA_PACKAGE
+    folder.mkdir(parents=True)
+    pack(metadata.distribution(LLAMA_PACKAGE), folder)  # the server lists the folder
+    wheel = wheels.fetch_wheel(index.url, "cpu", lambda *_: None)
+    wheels.try_wheel(wheel, needs_gpu=False)
+    target = ["--no-deps", "--no-index", "--target", str(tmp_path / "site")]
+    subprocess.run([sys.executable, "-m", "pip", "install", *target, str(wheel)], check=True)
+    assert list((tmp_path / "site" / "llama_cpp" / "lib").glob("*llama*"))
