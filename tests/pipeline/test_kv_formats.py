@@ -9,7 +9,7 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.mlx.kv_cache import parts_of
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.kv_format import using_format
 from meshinfer.topology.kv_format import KvFormat
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted

@@ -15,7 +15,7 @@ import pytest
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.mlx import stepping
-from meshinfer.engine.mlx.kv_cache import Entry
+from meshinfer.engine.mlx.cache_entry import Entry
 from meshinfer.pipeline.channel import Channel as PipelineChannel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace

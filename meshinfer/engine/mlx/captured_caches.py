@@ -22,8 +22,8 @@ import mlx.core as mx
 import numpy as np
 from mlx_lm.models.cache import ArraysCache, BatchKVCache, BatchRotatingKVCache, CacheList
 
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, write_back
-from meshinfer.engine.mlx.kv_cache import parts_of
 from meshinfer.engine.mlx.kv_format import read_in_format, stored_in_format
 from meshinfer.engine.mlx.stage import Cache
 from meshinfer.engine.mlx.structure import KNOWN_CACHES

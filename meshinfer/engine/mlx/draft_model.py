@@ -21,7 +21,7 @@ from mlx_lm.models.cache import KVCache
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import SampleInput, needs_history
-from meshinfer.engine.mlx.kv_cache import parts_of
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens

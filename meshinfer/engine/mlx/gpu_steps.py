@@ -9,7 +9,7 @@ in mlx-lm's `generate_step`:
     GPU:     ── layers n ──────────┤sample n├── layers n+1 ───────────────────────────────┤sample n+1├──
 
 Sampling is submitted when its step is due, behind layers that still run. So penalties and grammars know the previous token.
-A step that is ahead and then not wanted is taken back (`engine.mlx.kv_cache.StepAhead`).
+A step that is ahead and then not wanted is taken back (`engine.mlx.cache_entry.StepAhead`).
 
 A stage of a split model cannot know its next input. It submits its first layers while it builds the graph of the others.
 """
@@ -24,7 +24,8 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.cache import ArraysCache, BatchKVCache, BatchRotatingKVCache
 
-from meshinfer.engine.mlx.kv_cache import Entry, StepAhead, parts_of
+from meshinfer.engine.mlx.cache_entry import Entry, StepAhead
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.stage import Cache, Stage
 from meshinfer.wire.steps import StepControl
 

@@ -19,7 +19,8 @@ from mlx_lm.models.cache import ArraysCache, KVCache, RotatingKVCache
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
-from meshinfer.engine.mlx.kv_cache import Entry, parts_of
+from meshinfer.engine.mlx.cache_entry import Entry
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import TensorSpec

@@ -16,7 +16,8 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models import cache as caches
 
-from meshinfer.engine.mlx.kv_cache import Entry, copy_of_cache, parts_of
+from meshinfer.engine.mlx.cache_entry import Entry
+from meshinfer.engine.mlx.cache_parts import copy_of_cache, parts_of
 from meshinfer.engine.mlx.stage import state_of
 from meshinfer.engine.mlx.structure import arrays_in
 from meshinfer.engine.mlx.vlm.caches import WrappedCache

@@ -29,10 +29,12 @@ from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.activations import decode_activations, encode_activations
 from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
 from meshinfer.engine.mlx.buffers import from_bytes, spec_of, to_bytes
+from meshinfer.engine.mlx.cache_entry import Entry, cut_entry
+from meshinfer.engine.mlx.cache_parts import is_truncatable
 from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
-from meshinfer.engine.mlx.kv_cache import CacheTable, Entry, cut_entry, is_truncatable
+from meshinfer.engine.mlx.kv_cache import CacheTable
 from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
 from meshinfer.engine.mlx.kv_format import narrow
 from meshinfer.engine.mlx.loader import LoadedSeat

@@ -10,7 +10,7 @@ import pytest
 from mlx_lm.models.cache import KVCache
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.mlx.kv_cache import parts_of
+from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.kv_format import using_format
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.stage import Stage

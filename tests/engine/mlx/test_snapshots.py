@@ -8,7 +8,8 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from meshinfer.engine.mlx.kv_cache import CacheTable, Entry
+from meshinfer.engine.mlx.cache_entry import Entry
+from meshinfer.engine.mlx.kv_cache import CacheTable
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.snapshots import take_snapshot
 from meshinfer.engine.mlx.stage import Stage
