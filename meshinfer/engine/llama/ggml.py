@@ -41,7 +41,7 @@ TENSOR_STRIDE: int = ggml_function("ggml_tensor_overhead", ctypes.c_size_t)()
 if ctypes.sizeof(Tensor) + 32 != TENSOR_STRIDE:
     raise MissingExtra("this version of llama.cpp has other tensors", do="run `meshinfer engine install`")
 
-_COLUMNS = {"type": "i4", "ne": "4i8", "op": "i4", "op_params": "16i4", "flags": "i4", "src": "10u8", "name": "S64"}
+_COLUMNS = {"ne": "4i8", "nb": "4u8", "op": "i4", "op_params": "16i4", "flags": "i4", "src": "10u8", "view_src": "u8"}
 TENSOR_ROW = np.dtype(
     {
         "names": list(_COLUMNS),
@@ -50,7 +50,7 @@ TENSOR_ROW = np.dtype(
         "itemsize": TENSOR_STRIDE,
     }
 )
-"""For searching all tensors of a context at once. A name may be followed by the rest of an earlier one."""
+"""For searching all tensors of a context at once."""
 
 first_tensor = ggml_function("ggml_get_first_tensor", POINTER, POINTER)
 new_tensor = ggml_function("ggml_new_tensor_4d", POINTER, POINTER, ctypes.c_int, *[ctypes.c_int64] * 4)

@@ -22,20 +22,24 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.cuts import EMBEDDING, Stream
 from meshinfer.engine.llama.ggml import POINTER, TENSOR_STRIDE, Tensor
-from meshinfer.engine.llama.library import ggml_function, lc
-from meshinfer.engine.llama.slices import EMBEDDING, Slice
+from meshinfer.engine.llama.library import lc
+from meshinfer.engine.llama.slices import ENTRY, EXIT, Slice
 
-_GET_ROWS, _CONT, _SCALE, _RESHAPE = map(ggml.op_number, ("GET_ROWS", "CONT", "SCALE", "RESHAPE"))
+_NONE, _GET_ROWS, _CONT, _SCALE, _MUL_MAT, *_NORMS = map(
+    ggml.op_number, ("NONE", "GET_ROWS", "CONT", "SCALE", "MUL_MAT", "NORM", "RMS_NORM")
+)
 _NO_SEQUENCE = -1
-_EXIT_NAMES = ("l_out-{}", "l_last-{}")
+_SPARE_TENSORS = 128
+"""Room in a graph for the tensors that are added to it: one for each stream, and three more."""
 
 
 class Graph:
     """The tensors of a graph that is being built, in the order of their creation. Weights and caches are not among them."""
 
-    def __init__(self, context: int, graph: int) -> None:
-        self.context, self.graph = context, graph
+    def __init__(self, context: int, graph: int, logits: int) -> None:
+        self.context, self.graph, self.logits = context, graph, logits
         self.first: int = ggml.first_tensor(context)
         self.end: int = ggml.new_tensor(context, ggml.F32, 1, 1, 1, 1)
         memory = (ctypes.c_char * (self.end - self.first)).from_address(self.first)
@@ -54,13 +58,6 @@ class Graph:
     def readers(self, tensor: int) -> list[int]:
         return self.where((self.rows["src"] == tensor).any(axis=1))
 
-    def add_leaf(self, kind: int, shape: tuple[int, ...], buffer: int, address: int) -> int:
-        """A tensor in our own memory. `shape` has the fastest axis first."""
-        leaf = ggml.new_tensor(self.context, kind, *shape, *[1] * (4 - len(shape)))
-        ggml.bind(leaf, buffer, address)
-        ggml.add_to_graph(self.graph, leaf)
-        return leaf
-
 
 def _at(address: int) -> Any:
     return Tensor.from_address(address)
@@ -69,7 +66,7 @@ def _at(address: int) -> Any:
 class GraphHook:
     """Calls `on_graph` with each graph that a context builds. `install` it before the context is created."""
 
-    def __init__(self, on_graph: Callable[[Graph], None], resources: ExitStack) -> None:
+    def __init__(self, on_graph: Callable[[Graph], object], resources: ExitStack) -> None:
         self._on_graph = on_graph
         self._error: Exception | None = None
         self._name = ctypes.create_string_buffer(b"stage")
@@ -96,20 +93,16 @@ class GraphHook:
             raise self._error
 
     def _apply(self, _sampler: object, context: int, graph: int, data: Any) -> None:
-        is_model = _at(data[0].logits).op != 0  # llama.cpp first tries a sampler on an empty graph
-        if not is_model:
+        logits = data[0].logits
+        if _at(logits).op == _NONE:  # llama.cpp first tries a sampler on an empty graph
             for _ in range(_SPARE_TENSORS):  # it adds room for as many as it finds here
                 ggml.new_tensor(context, ggml.F32, 1, 1, 1, 1)
             return
         data[0].logits = None
         try:
-            self._on_graph(Graph(context, graph))
+            self._on_graph(Graph(context, graph, logits))
         except Exception as error:  # noqa: BLE001 - it cannot pass through C
             self._error = self._error or error
-
-
-_SPARE_TENSORS = 64
-_mix_streams = ggml_function("ggml_dsv4_hc_pre", POINTER, POINTER, POINTER, POINTER)
 
 
 class GraphCut:
@@ -117,112 +110,140 @@ class GraphCut:
 
     Args:
         layers: the slice.
-        architecture: its name in the file.
         embedding: the bytes of `layers.embedding`.
+        absent: the tensors of its placeholders.
         most_tokens: the size of a micro-batch.
         resources: to be closed after the context is freed.
     """
 
     def __init__(
-        self, layers: Slice, architecture: str, embedding: NDArray[np.uint8], most_tokens: int, resources: ExitStack
+        self,
+        layers: Slice,
+        embedding: NDArray[np.uint8],
+        absent: frozenset[int],
+        most_tokens: int,
+        resources: ExitStack,
     ) -> None:
-        self._layers, self._architecture = layers, architecture
+        self._layers, self._embedding, self._absent = layers, embedding, absent
         self._tokens = np.zeros(most_tokens, np.int32)
-        self._input = np.zeros(most_tokens * layers.input_width + 1, np.float32)
-        self._embedding = embedding
-        self._token_buffer, self._input_buffer, self._embedding_buffer = buffers = [
-            ggml.host_buffer(array.ctypes.data, array.nbytes, holds_weights=array is embedding)
-            for array in (self._tokens, self._input, embedding)
-        ]
-        for buffer in buffers:
+        self._inputs = {stream: np.zeros((most_tokens, stream.width), np.float32) for stream in layers.inputs}
+        self._buffers: dict[int, int] = {}
+        for array in (self._tokens, embedding, *self._inputs.values()):
+            buffer = ggml.host_buffer(array.ctypes.data, array.nbytes, holds_weights=array is embedding)
             resources.callback(ggml.free_buffer, buffer)
+            self._buffers[array.ctypes.data] = buffer
         self._entry_distance: int | None = None
-        self._exits: list[int] = []
+        self._exits: dict[Stream, int] = {}
         self._graph_tokens = 0
-        self.hook = GraphHook(self._cut, resources)
 
     def feed(self, tokens: NDArray[np.int32], hidden: NDArray[np.float32] | None) -> None:
         """Set the input of the next micro-batch: its token ids, and a row of `hidden` for each."""
         self._tokens[: tokens.size] = tokens
-        if hidden is not None:
-            self._input[: hidden.size] = hidden.reshape(-1)
+        column = 0
+        for stream, array in self._inputs.items():
+            assert hidden is not None
+            array[: tokens.size] = hidden.reshape(tokens.size, -1)[:, column : column + stream.width]
+            column += stream.width
 
     def check(self, tokens: int) -> None:
-        """After a micro-batch of that many tokens: raise an error if it did not run on one cut graph."""
-        self.hook.check()
+        """After a micro-batch of that many tokens: raise an error if it did not run on one graph."""
         if self._graph_tokens != tokens:
             raise MeshinferError(f"llama.cpp divided a batch of {tokens} tokens, which mixes up a stage's rows")
 
     def output(self) -> NDArray[np.float32]:
         """The hidden states of the micro-batch that was computed last: a row for each token."""
-        parts = [
-            np.empty((self._graph_tokens, prod(_at(each).ne) // self._graph_tokens), np.float32) for each in self._exits
-        ]
-        for tensor, part in zip(self._exits, parts, strict=True):
-            ggml.read_tensor(tensor, part.ctypes.data, 0, part.nbytes)
+        parts: list[NDArray[np.float32]] = []
+        for stream in self._layers.outputs:
+            if stream in self._inputs:
+                parts.append(self._inputs[stream][: self._graph_tokens])
+                continue
+            parts.append(part := np.empty((self._graph_tokens, stream.width), np.float32))
+            if prod(_at(self._exits[stream]).ne) != part.size:
+                raise _unexpected(stream)
+            ggml.read_tensor(self._exits[stream], part.ctypes.data, 0, part.nbytes)
         return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
 
-    def _cut(self, graph: Graph) -> None:
-        layers = self._layers
-        lookup = embedding_lookup(graph)
+    def cut(self, graph: Graph) -> list[int]:
+        """Change a new graph. Returns the nodes that now take the previous stage's streams."""
+        layers, lookup = self._layers, embedding_lookup(graph)
         self._graph_tokens = tokens = _at(lookup).ne[1]
         # llama.cpp sets the inputs of all kinds of layers, and aborts if one has no memory because no layer reads it.
         for each in graph.where(graph.rows["flags"] & ggml.INPUT_FLAG != 0):
             ggml.add_to_graph(graph.graph, each)
-        if layers.query_scale:
+        if layers.rescaled:
             factors = graph.rows["op_params"][:, 0]
-            wrong, right = np.array(layers.query_scale, np.float32)
+            wrong, right = np.array(layers.rescaled, np.float32)
             factors[(graph.rows["op"] == _SCALE) & np.isclose(factors.view(np.float32), wrong)] = right.view(np.int32)
-        if not layers.is_last:
-            self._exits = self._find_exits(graph)
-            if sum(prod(_at(each).ne) for each in self._exits) != tokens * layers.output_width and self._is_full(graph):
-                raise self._unknown("output")
-            for each in self._exits:
-                ggml.keep_as_output(each)
+        made = (stream for stream in layers.outputs if stream not in layers.inputs)
+        self._exits = {stream: self._find(graph, lookup, stream, layers.outputs[stream]) for stream in made}
+        entries = {stream: self._find(graph, lookup, stream, node) for stream, node in layers.inputs.items() if node}
+        for stream, entry in entries.items():
+            if prod(shape := tuple(_at(entry).ne)) != tokens * stream.width:
+                raise _unexpected(stream)
+            _make_copy_of(entry, self._leaf(graph, self._inputs[stream], ggml.F32, shape))
         if layers.embedding is not None:
-            table, shape = layers.embedding, layers.embedding.shape[::-1]
-            _at(lookup).src[0] = graph.add_leaf(table.type, shape, self._embedding_buffer, self._embedding.ctypes.data)
-            _at(lookup).src[1] = graph.add_leaf(ggml.I32, (tokens,), self._token_buffer, self._tokens.ctypes.data)
-        if not layers.is_first:
+            _at(lookup).src[0] = self._leaf(graph, self._embedding, layers.embedding.type, layers.embedding.shape[::-1])
+            _at(lookup).src[1] = self._leaf(graph, self._tokens, ggml.I32, (tokens,))
+        if self._absent:
+            _drop_readers(graph, self._absent)
+        for stream, each in self._exits.items():
+            if _at(each).op == _NONE or not ggml.is_contiguous(each):
+                raise _unexpected(stream)
+            ggml.keep_as_output(each)
+        return list(entries.values())
+
+    def _leaf(self, graph: Graph, array: NDArray[Any], kind: int, shape: tuple[int, ...]) -> int:
+        leaf = ggml.new_tensor(graph.context, kind, *shape, *[1] * (4 - len(shape)))
+        ggml.bind(leaf, self._buffers[array.ctypes.data], array.ctypes.data)
+        ggml.add_to_graph(graph.graph, leaf)
+        return leaf
+
+    def _find(self, graph: Graph, lookup: int, stream: Stream, node: str) -> int:
+        if node == ENTRY:
             if self._entry_distance is None:
-                self._entry_distance = find_entry(graph, lookup) - lookup
-            self._enter(graph, lookup + self._entry_distance, tokens)
-
-    def _is_full(self, graph: Graph) -> bool:
-        """Whether all rows pass the last layer. That may be false in graphs that only reserve memory."""
-        return all(_at(each).ne[0] == self._graph_tokens for each in graph.named("out_ids"))
-
-    def _unknown(self, what: str) -> MeshinferError:
-        return MeshinferError(
-            f"the {what} of a {self._architecture} stage is not where it is expected", do="run this model on one node"
-        )
-
-    def _find_exits(self, graph: Graph) -> list[int]:
-        last = self._layers.end - self._layers.start - 1
-        exits = [find_exit(graph, last)]
-        if self._architecture == "deepseek41":
-            exits += graph.named(f"hc_pre-{last}")[-1:]
-        if not all(each and _at(each).type == ggml.F32 and ggml.is_contiguous(each) for each in exits):
-            raise self._unknown("output")
-        return exits
-
-    def _enter(self, graph: Graph, entry: int, tokens: int) -> None:
-        width, shape = self._layers.input_width, tuple(_at(entry).ne)
-        mixes = shape[1] if self._architecture == "deepseek41" else 0
-        if _at(entry).type != ggml.F32 or prod(shape) != tokens * (width - mixes):
-            raise self._unknown("input")
-        leaf = graph.add_leaf(ggml.F32, shape, self._input_buffer, self._input.ctypes.data)
-        _become(entry, _CONT, leaf)
+                self._entry_distance = _find_entry(graph, lookup) - lookup
+            found = [lookup + self._entry_distance]
+        elif node != EXIT:
+            found = graph.named(node)
+        elif stream.width == _at(lookup).ne[0]:
+            found = _final_norm_input(graph)
+        else:  # several residual streams, which are mixed before the final norm
+            last = len(self._layers.layers) - 1
+            found = graph.named(f"l_out-{last}") or graph.named(f"l_last-{last}") or graph.named("h_nextn")
+        if not found or _at(found[-1]).type != ggml.F32:
+            raise _unexpected(stream)
+        return found[-1]
 
 
-def _become(tensor: int, op: int, *sources: int) -> None:
-    """Make a node the contiguous result of another operation."""
+def _unexpected(stream: Stream) -> MeshinferError:
+    return MeshinferError(
+        f"llama.cpp's graph of this model has no {stream.node} of layer {stream.layer} to pass between stages",
+        do="run the model on one node",
+    )
+
+
+def _make_copy_of(tensor: int, source: int) -> None:
     node = _at(tensor)
-    node.op, node.view_src, node.view_offs = op, 0, 0
+    node.op, node.view_src, node.view_offs = _CONT, 0, 0
     node.op_params[:] = [0] * len(node.op_params)
-    node.src[:] = [*sources, *[0] * (len(node.src) - len(sources))]
+    node.src[:] = [source, *[0] * (len(node.src) - 1)]
     for axis in range(1, 4):
         node.nb[axis] = node.nb[axis - 1] * node.ne[axis - 1]
+
+
+def _drop_readers(graph: Graph, absent: frozenset[int]) -> None:
+    """Turn all nodes that depend on these tensors into empty ones.
+
+    They stay in the graph, because llama.cpp turns off flash attention for all layers if that of one has no device.
+    """
+    dropped = set(absent)
+    mask = np.zeros(len(graph.rows), np.bool_)
+    for row, sources in enumerate(graph.rows["src"].tolist()):
+        if not dropped.isdisjoint(sources):
+            dropped.add(graph.first + row * TENSOR_STRIDE)
+            mask[row] = True
+    for column in ("op", "src", "view_src", "ne"):
+        graph.rows[column][mask] = 0
 
 
 def embedding_lookup(graph: Graph) -> int:
@@ -231,7 +252,7 @@ def embedding_lookup(graph: Graph) -> int:
     return next(each for each in lookups if _at(_at(each).src[0]).name == EMBEDDING.encode())
 
 
-def find_entry(graph: Graph, lookup: int) -> int:
+def _find_entry(graph: Graph, lookup: int) -> int:
     """The input of the first layer: the earliest value from the embedding that is read after a layer's weight was."""
     derived = [lookup]
     for address in range(lookup + TENSOR_STRIDE, graph.end, TENSOR_STRIDE):
@@ -243,9 +264,15 @@ def find_entry(graph: Graph, lookup: int) -> int:
     return lookup
 
 
-def find_exit(graph: Graph, layer: int) -> int:
-    """The output of the last layer, or 0. Without a name of its own, it is the input of the final norm."""
-    for name in _EXIT_NAMES:
-        if found := graph.named(name.format(layer)):
-            return found[-1]
-    return 0
+def _final_norm_input(graph: Graph) -> list[int]:
+    """The output of the last layer, if there is a final norm. Many architectures give it no name, or rename it."""
+    node = graph.logits
+    while node and _at(node).op not in _NORMS:
+        node = _at(node).src[_at(node).op == _MUL_MAT]
+    return [without_selection(_at(node).src[0])] if node else []
+
+
+def without_selection(node: int) -> int:
+    """The node itself, or the one of which it selects the rows that get logits."""
+    is_selection = _at(node).op == _GET_ROWS and _at(_at(node).src[1]).name == b"out_ids"
+    return _at(node).src[0] if is_selection else node

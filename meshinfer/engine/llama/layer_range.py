@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,11 +18,12 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolError
 from meshinfer.base.threads import pause
+from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
-from meshinfer.engine.llama.graph_cut import GraphCut
+from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
-from meshinfer.engine.llama.slices import Content, Slice, layer_count, slice_of, tensor_use, vocabulary_size
+from meshinfer.engine.llama.slices import Content, Slice, slice_of
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
@@ -55,6 +56,8 @@ class LayerRange:
     """Without those that stay on disk."""
     embedding: NDArray[np.uint8]
     """The bytes of `slice.embedding`."""
+    absent: frozenset[int]
+    """The tensors of its placeholders."""
     resources: ExitStack
 
     @property
@@ -75,11 +78,11 @@ class LayerRange:
 
     @property
     def input_width(self) -> int:
-        return self.slice.input_width
+        return sum(stream.width for stream in self.slice.inputs)
 
     @property
     def output_width(self) -> int:
-        return self.slice.output_width
+        return sum(stream.width for stream in self.slice.outputs)
 
     @property
     def vocab_size(self) -> int:
@@ -138,8 +141,10 @@ def load_range(
     if not (files := stored_gguf(directory)):
         raise BadInput(f"{directory} has no GGUF file", expected="a GGUF model for llama.cpp")
     header = read_model_header(files, vocabulary=False)
+    layers = slice_of(header, start, end)
+    offload = _with_lead_in(offload, layers)
     mapped = cpu_experts_pattern(Offload(disk_expert_layers=offload.disk_expert_layers))
-    layers = slice_of(header, start, end, mapped)
+    layers = layers.with_mapped(mapped)
     is_whole = layers.is_first and layers.is_last
     unused = {name for name in header.tensors if is_whole and tensor_use(header, name) == UNUSED}
     on_disk = {tensor.name for tensor, content in layers.tensors if content is Content.MAPPED}
@@ -149,8 +154,7 @@ def load_range(
     _wait_for(needed, directory, files_pending, reports.waiting)
 
     start_backends()
-    further = header.get("block_count") - layer_count(header) if is_whole else 0
-    parameters = model_parameters(offload, end - start, after=further)
+    parameters = model_parameters(offload, layers.lead_in + end - start, after=layers.further_layers)
     with ExitStack() as resources, logged_lines():
         resources.callback(lambda: parameters)  # the model keeps pointers to its arrays
         embedding = np.empty(layers.embedding.size_bytes if layers.embedding else 1, np.uint8)
@@ -158,14 +162,24 @@ def load_range(
             read_stored(layers.embedding, embedding.data)
             reports.read(embedding.nbytes)
         if is_whole and not mapped:
+            absent = frozenset[int]()
             model = _load_file(files[0], parameters, lambda part: reports.reached(int(part * weight_bytes)))
         else:
-            model = load_slice(layers, parameters, directory, resources, reports.read)
+            model, absent = load_slice(layers, parameters, directory, resources, reports.read)
         if not model:
             raise failure(f"llama.cpp cannot load {files[0]}", CorruptModel)
         resources.callback(lc.llama_model_free, model)
         reports.finish()
-        return LayerRange(model, header, layers, weight_bytes, embedding, resources.pop_all())
+        return LayerRange(model, header, layers, weight_bytes, embedding, absent, resources.pop_all())
+
+
+def _with_lead_in(offload: Offload, layers: Slice) -> Offload:
+    """The same for all layers of the slice. Those of the lead-in go with the first own one."""
+    more, gpus = layers.lead_in, offload.gpus
+    if offload.gpu_layers == layers.end - layers.start:
+        gpus = (replace(gpus[0], layers=gpus[0].layers + more), *gpus[1:])
+    on_cpu, on_disk = (each and each + more for each in (offload.cpu_expert_layers, offload.disk_expert_layers))
+    return replace(offload, gpus=gpus, cpu_expert_layers=on_cpu, disk_expert_layers=on_disk)
 
 
 def _load_file(file: Path, parameters: Any, report: Callable[[float], None]) -> int | None:
@@ -222,23 +236,25 @@ class RangeContext:
     """
 
     def __init__(self, layers: LayerRange, parameters: Any) -> None:
-        self._layers, self._cut = layers, None
+        self._layers, self._cut, self._hook = layers, None, None
+        # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
+        # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
+        self._computes_logits = layers.is_last or not (layers.slice.has_vocabulary or layers.slice.has_trailer)
         parameters.n_batch = parameters.n_ubatch = min(parameters.n_batch, parameters.n_ubatch)
         with ExitStack() as resources, logged_lines():
             if not (layers.is_first and layers.is_last):
-                architecture = layers.header.architecture
-                self._cut = GraphCut(layers.slice, architecture, layers.embedding, parameters.n_ubatch, resources)
-                self._cut.hook.install(parameters)
+                self._cut = GraphCut(layers.slice, layers.embedding, layers.absent, parameters.n_ubatch, resources)
+                self._hook = GraphHook(self._cut.cut, resources)
+                self._hook.install(parameters)
             if not layers.is_last:
-                parameters.n_outputs_max = parameters.n_seq_max if layers.slice.has_vocabulary else 0
+                parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
             self.context: int = lc.llama_init_from_model(layers.model, parameters)
             if not self.context:
                 raise failure("llama.cpp cannot create a context")
             resources.callback(lc.llama_free, self.context)
-            if self._cut:
-                self._cut.hook.check()
-            if not layers.is_last and layers.slice.has_vocabulary:
-                # Rows without logits then pass the last layer too.
+            if self._hook:
+                self._hook.check()
+            if not (self._computes_logits or layers.slice.has_trailer):
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
         self._most_tokens: int = lc.llama_n_ubatch(self.context)
@@ -248,6 +264,7 @@ class RangeContext:
             and layers.header.architecture not in _IN_SEQUENCE_ORDER
         )
         self._vocab_size = layers.vocab_size
+        self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
 
     def close(self) -> None:
         self._resources.close()
@@ -330,9 +347,8 @@ class RangeContext:
         owners = np.array(sequences, np.int32).repeat(length)
         owner_lists = np.arange(ids.size, dtype=np.uintp) * owners.itemsize + owners.ctypes.data
         owner_counts = np.ones(ids.size, np.int32)
-        # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes those logits cheap.
         wanted = np.zeros((rows, length), np.int8)
-        if layers.is_last or not layers.slice.has_vocabulary:
+        if self._computes_logits:
             wanted[:, length - kept :] = 1
         arrays = (ids, None, at, owner_counts, owner_lists, wanted)
         batch = _Batch(ids.size, *(None if array is None else array.ctypes.data for array in arrays))
@@ -342,13 +358,15 @@ class RangeContext:
         if code:
             raise failure(f"llama.cpp failed to compute a batch of {ids.size} tokens")
         lc.llama_synchronize(self.context)
-        if self._cut:
+        if self._cut and self._hook:
+            self._hook.check()
             self._cut.check(ids.size)
             if not layers.is_last:
                 return self._cut.output()
-        return (
-            np.ctypeslib.as_array(lc.llama_get_logits(self.context), (rows * kept, self._vocab_size)) if kept else None
-        )
+        if not kept:
+            return None
+        padded = np.ctypeslib.as_array(lc.llama_get_logits(self.context), (rows * kept, self._padded_vocab_size))
+        return padded[:, : self._vocab_size]
 
 
 class _Batch(ctypes.Structure):

@@ -139,15 +139,18 @@ class _OutsideTensors:
             self._names[address], tensor.name = tensor.name, b""
         return ggml.host_buffer(self._zeros, 0)  # the model wants one, and frees it
 
-    def restore_names(self) -> None:
+    def restore_names(self) -> frozenset[int]:
+        """Call this after loading. Returns the tensors of layers that are absent."""
         for address, name in self._names.items():
             ggml.Tensor.from_address(address).name = name
+        of_layers = (address for address, name in self._names.items() if name.startswith(b"blk."))
+        return frozenset(address for address in of_layers if ggml.Tensor.from_address(address).data == self._zeros)
 
 
 def load_slice(
     layers: Slice, parameters: Any, directory: Path, resources: ExitStack, on_read: Callable[[int], None]
-) -> int | None:
-    """The `llama_model`, or None if llama.cpp fails. Close `resources` after the model is freed."""
+) -> tuple[int | None, frozenset[int]]:
+    """The `llama_model`, or None if llama.cpp fails, and its placeholders' tensors. Close `resources` after the model is freed."""
     outside = _OutsideTensors(layers.tensors, resources)
     pattern = ctypes.create_string_buffer(outside.pattern)
     given = ctypes.cast(parameters.tensor_buft_overrides, ctypes.POINTER(POINTER))
@@ -159,6 +162,4 @@ def load_slice(
     file = SliceFile(layers, on_read)
     with c_streams.c_stream(file.read, file.read_bytes, file.size_bytes, directory) as stream:
         model = lc.llama_model_load_from_file_ptr(stream, parameters)
-    if model:
-        outside.restore_names()
-    return model
+    return model, outside.restore_names() if model else frozenset()
