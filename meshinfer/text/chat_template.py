@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
@@ -46,19 +46,24 @@ class WordFinder:
 
     def replace(self, text: str, replacement: Callable[[str], str]) -> str:
         """`text` with each word replaced by `replacement(word)`, from left to right without overlaps."""
-        if self._pattern is None:
-            return text
         parts: list[str] = []
-        copied = position = 0
-        while position < len(text):
+        copied = 0
+        for match in self.find(text):
+            parts += text[copied : match.start()], replacement(match[0])
+            copied = match.end()
+        return "".join([*parts, text[copied:]]) if parts else text
+
+    def find(self, text: str) -> Iterator[re.Match[str]]:
+        """The words in `text`, from left to right without overlaps."""
+        position = 0
+        while self._pattern and position < len(text):
             window = position + WINDOW_CHARS
             match = self._pattern.search(text, position, window + self._longest)
             if match is None or match.start() >= window:
                 position = window
                 continue
-            parts += text[copied : match.start()], replacement(match[0])
-            copied = position = match.end()
-        return "".join([*parts, text[copied:]]) if parts else text
+            yield match
+            position = match.end()
 
 
 def _pattern(words: list[str]) -> str:

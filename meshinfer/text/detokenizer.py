@@ -14,6 +14,8 @@ How a token's bytes are found depends on the tokenizer's decoder:
 |               | that a leading space is kept. A completion's first token is decoded      |
 |               | alone, since such decoders strip the first space of a text               |
 
+llama.cpp gives the bytes of its tokens itself (`TokenBytes.from_pieces`).
+
 The `DecodeStream` of `tokenizers` is not suitable: it cannot flush, so a completion that ends inside a character loses it; it
 does not give the bytes of a token; and after one broken character it raises for every further token.
 """
@@ -24,7 +26,7 @@ import codecs
 import json
 import re
 from array import array
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import lru_cache
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
@@ -51,17 +53,24 @@ class TokenBytes:
         self._byte_level = "ByteLevel" in kinds
         self._byte_fallback = "ByteFallback" in kinds
         self._anchor = None if self._byte_level else self._find_anchor(tokenizer)
+        self._strips_space = False
         self.of = lru_cache(maxsize=_CACHED)(self._of)
+
+    @classmethod
+    def from_pieces(cls, pieces: Sequence[bytes], silent_ids: Collection[int], strips_space: bool) -> TokenBytes:
+        """`pieces`: the bytes of each token. `strips_space`: the tokenizer writes a space before every text."""
+        text = b"".join(pieces).decode("latin-1").translate({byte: char for char, byte in _BYTE_OF.items()})
+        kind = (True, False, None, strips_space)
+        return cls.from_table({"pieces": (text, _ends(pieces)), "decoder": None, "silent": silent_ids, "kind": kind})
 
     def table(self) -> dict[str, Any]:
         """Plain values, from which `from_table` makes a copy in another process. Takes 0.2 s for 256,000 tokens."""
-        assert not isinstance(self._pieces, _Pieces)
         decoder = None if self._byte_level else self._decoder  # loading a decoder imports `tokenizers`
         return {
-            "pieces": _joined_pieces(self._pieces),
+            "pieces": self._pieces.joined() if isinstance(self._pieces, _Pieces) else _joined_pieces(self._pieces),
             "decoder": decoder and decoder.__getstate__(),
             "silent": tuple(self._silent),
-            "kind": (self._byte_level, self._byte_fallback, self._anchor),
+            "kind": (self._byte_level, self._byte_fallback, self._anchor, self._strips_space),
         }
 
     @classmethod
@@ -70,7 +79,7 @@ class TokenBytes:
         self._pieces = _Pieces(*table["pieces"])
         self._decoder = table["decoder"] and _load_decoder(table["decoder"])
         self._silent = frozenset(table["silent"])
-        self._byte_level, self._byte_fallback, self._anchor = table["kind"]
+        self._byte_level, self._byte_fallback, self._anchor, self._strips_space = table["kind"]
         self.of = lru_cache(maxsize=_CACHED)(self._of)
         return self
 
@@ -80,7 +89,7 @@ class TokenBytes:
         if piece is None:
             return None
         if self._byte_level:
-            return _byte_level_bytes(piece)
+            return _byte_level_bytes(piece).removeprefix(b" " if first and self._strips_space else b"")
         if self._byte_fallback and (match := _BYTE_TOKEN.fullmatch(piece)):
             return bytes([int(match[1], 16)])
         if first or self._anchor is None:
@@ -119,7 +128,11 @@ def _joined_pieces(tokenizer: Tokenizer) -> tuple[str, bytes]:
     if None in pieces:  # some ids are not used, and higher ones are
         pieces = list(map(tokenizer.id_to_token, range(max(tokenizer.get_vocab().values()) + 1)))
     known = [piece or "" for piece in pieces]
-    return "".join(known), array("I", accumulate(map(len, known), initial=0)).tobytes()
+    return "".join(known), _ends(known)
+
+
+def _ends(pieces: Sequence[str] | Sequence[bytes]) -> bytes:
+    return array("I", accumulate(map(len, pieces), initial=0)).tobytes()
 
 
 class _Pieces:
@@ -128,6 +141,9 @@ class _Pieces:
     def __init__(self, text: str, ends: bytes) -> None:
         self._text = text
         self._ends = array("I", ends)
+
+    def joined(self) -> tuple[str, bytes]:
+        return self._text, self._ends.tobytes()
 
     def id_to_token(self, token_id: int) -> str | None:
         if not 0 <= token_id < len(self._ends) - 1:

@@ -6,6 +6,8 @@ meanwhile. `encode_batch_fast` releases it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import BadInput
@@ -18,6 +20,9 @@ PIECE_CHARS = 16 * 1024
 
 PLAUSIBLE_CHARS_PER_TOKEN = 8
 """Texts have 1 to 5 characters per token."""
+
+ANCHOR = "☺"
+"""Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
 
 _CUT_TOKENS = 16
 """A cut between two pieces splits a word, which adds fewer tokens than this."""
@@ -39,12 +44,17 @@ def without_lone_surrogates(text: str) -> str:
     return text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
 
 
+def secret_name(secret: str, token_id: int) -> str:
+    """The second name of a special token, which users cannot write (`model`)."""
+    return f"\U00100000{secret}{token_id}\U00100001"
+
+
 def encode(tokenizer: Tokenizer, text: str, *, add_special: bool = False) -> list[int]:
     """The token ids of `text`. `add_special`: with the tokens that the model expects around a text."""
     return tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
 
 
-def refuse_too_long(tokenizer: Tokenizer, text: str, most_tokens: int) -> None:
+def refuse_too_long(tokenizer: Tokenizer | Callable[[str], list[int]], text: str, most_tokens: int) -> None:
     """Raise PromptTooLong if `text` certainly has more than `most_tokens`.
 
     It is counted in pieces, and only as far as needed. Texts of a plausible length are not counted, because encoding
@@ -52,9 +62,9 @@ def refuse_too_long(tokenizer: Tokenizer, text: str, most_tokens: int) -> None:
     """
     if len(text) <= PLAUSIBLE_CHARS_PER_TOKEN * most_tokens + PIECE_CHARS:
         return
-    tokens = 0
+    tokens, ids_of = 0, tokenizer if callable(tokenizer) else partial(encode, tokenizer)
     for number, start in enumerate(range(0, len(text), PIECE_CHARS), start=1):
-        tokens += len(encode(tokenizer, text[start : start + PIECE_CHARS]))
+        tokens += len(ids_of(text[start : start + PIECE_CHARS]))
         if tokens - number * _CUT_TOKENS > most_tokens:
             read = min(len(text), start + PIECE_CHARS)
             raise PromptTooLong(tokens * len(text) // read, most_tokens)

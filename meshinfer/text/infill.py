@@ -25,6 +25,7 @@ FORMS: tuple[InfillForm, ...] = (
     ("<PRE>", PREFIX, "<SUF>", SUFFIX, "<MID>"),
     ("<|code_prefix|>", PREFIX, "<|code_suffix|>", SUFFIX, "<|code_middle|>"),  # GLM
     ("<|prefix|>", PREFIX, "<|suffix|>", SUFFIX, "<|middle|>"),  # Falcon-H1
+    ("<|plamo:fim_prefix|>", PREFIX, "<|plamo:fim_suffix|>", SUFFIX, "<|plamo:fim_middle|>"),
     ("[SUFFIX]", SUFFIX, "[PREFIX]", PREFIX),  # Codestral
     ("<[fim-suffix]>", SUFFIX, "<[fim-prefix]>", PREFIX, "<[fim-middle]>"),  # Seed-Coder
 )

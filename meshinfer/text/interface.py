@@ -32,7 +32,7 @@ class TextSide:
     """The model responds in several messages, not all of which are visible."""
     has_chat_template: bool
     usual_sampling: Mapping[str, Any]
-    """Temperature, top-p, top-k and min-p that its authors recommend: fields of `wire.records.Sampling`, or none of them."""
+    """What its authors recommend for fields of `wire.records.Sampling`, such as the temperature. May be empty."""
     _special_text: Mapping[int, str]
     """The names of the special tokens."""
     _token_bytes: TokenBytes

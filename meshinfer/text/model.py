@@ -3,6 +3,7 @@
 | file                                           | used for                                        |
 |------------------------------------------------|-------------------------------------------------|
 | tokenizer.json                                 | the tokenizer itself (the `tokenizers` library) |
+| tokenizer.gguf                                 | replaces it if llama.cpp is installed (`gguf/`) |
 | tokenizer_config.json, special_tokens_map.json,| special tokens (`tokenizer.py`),                |
 | added_tokens.json                              | chat template                                   |
 | chat_template.jinja, chat_template.json        | the chat template, if it has a file of its own  |
@@ -31,16 +32,19 @@ from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
-from tokenizers import AddedToken, Tokenizer
+from tokenizers import Tokenizer
 
-from meshinfer.base.errors import MeshinferError, NoChatTemplate
+from meshinfer.base.errors import CorruptModel, MeshinferError, MissingExtra, NoChatTemplate
 from meshinfer.models.formats.config import longest_context
+from meshinfer.models.formats.extras import LLAMA, installed_extras, require_extra
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template, render_adapted
 from meshinfer.text.deepseek_template import deepseek_template
-from meshinfer.text.detokenizer import TokenBytes
-from meshinfer.text.encoding import encode, refuse_too_long
+from meshinfer.text.encoding import ANCHOR, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
+from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
+from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.harmony import answers_in_channels
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import TextSide
@@ -52,7 +56,7 @@ from meshinfer.text.mlx_lm_files import (
     structural_markers,
     tokenizer_defaults,
 )
-from meshinfer.text.tokenizer import load_tokenizer
+from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
 from meshinfer.text.tool_calls.own_formats import own_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
@@ -61,12 +65,11 @@ from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
+_MAX_BIASED_TOKENS = 1024
+"""The limit of `wire.records.Sampling`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""
-
-_ANCHOR = "☺"
-"""Merges with no other text. Put before a text, it takes the space that SentencePiece writes at the start."""
 
 _REASONING_MARKERS = (
     ("<think>", "</think>"),
@@ -82,7 +85,7 @@ class TextModel(TextSide):
 
     def __init__(
         self,
-        tokenizer: Tokenizer,
+        tokenizer: Tokenizer | LlamaTokenizer,
         template: Template | None,
         named_tokens: Mapping[str, str],
         stop_token_ids: Sequence[int],
@@ -92,32 +95,36 @@ class TextModel(TextSide):
         tool_template: Template | None = None,
         call_parser: str | None = None,
         usual_sampling: Mapping[str, Any] | None = None,
+        begins_chats: bool = False,
     ) -> None:
         """`tokenizer` is modified, so it must not be used elsewhere. See `load` for the other arguments.
 
         `tool_template` replaces `template` for conversations with tools. `call_parser` names mlx-lm's parser for the
-        model's tool calls; None: it is recognised by the template and the vocabulary.
+        model's tool calls; None: it is recognised by the template and the vocabulary. `begins_chats`: a conversation
+        begins with the same token as any text, also if the template does not write it.
         """
+        if not isinstance(tokenizer, LlamaTokenizer):
+            self._tokenizer = GuardedTokenizer(tokenizer, named_tokens, secret)
+        else:
+            self._tokenizer = tokenizer
         self.stop_token_ids = tuple(stop_token_ids)[:MAX_STOP_TOKEN_IDS]
-        vocabulary = _Vocabulary(tokenizer)
+        vocabulary = _Vocabulary(self._tokenizer)
         ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
         self.infill_stop_ids = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS] if ends else ()
         self._cached_breaker_bits = lru_cache(maxsize=8)(self._breaker_bits)  # a search takes up to a second
         self.max_context_tokens = max_context_tokens
-        self.vocab_size = tokenizer.get_vocab_size()
+        self.vocab_size = self._tokenizer.size
         self.answers_in_channels = answers_in_channels(vocabulary.__contains__)
         self.has_chat_template = template is not None
         self.usual_sampling = usual_sampling or {}
-        self._tokenizer = tokenizer
         self._template = template
         self._tool_template = tool_template or template
         self._call_parser = call_parser
-        special = _mark_special(tokenizer, named_tokens)
-        self._special_text = {token_id: token.content for token_id, token in special.items()}
-        self._secret_names, self._real_ids = _add_secret_names(tokenizer, special, secret)
+        self._begins_chats = begins_chats
+        self._special_text = self._tokenizer.special_text
+        self._secret_names = self._tokenizer.secret_names
         self._special_words = WordFinder(self._secret_names)
-        tokenizer.encode_special_tokens = True
-        self._token_bytes = TokenBytes(tokenizer, {*special, *self._real_ids, *self.stop_token_ids})
+        self._token_bytes = self._tokenizer.token_bytes({*self._special_text, *self.stop_token_ids})
 
     @classmethod
     def load(
@@ -132,18 +139,23 @@ class TextModel(TextSide):
 
         Raises:
             CorruptModel: a file is missing, unreadable or malformed.
+            MissingExtra: only llama.cpp knows the tokenizer, and it is not installed.
         """
         tokenizer_config = read_object(directory / "tokenizer_config.json")
         config = read_object(directory / "config.json")
-        tokenizer, names = load_tokenizer(directory, tokenizer_config, config)
+        secret = secrets.token_hex(16) if secret is None else secret
+        llama = _llama_tokenizer(directory, tokenizer_config, secret)
+        tokenizer, names = (
+            (llama, named_tokens_of(tokenizer_config)) if llama else load_tokenizer(directory, tokenizer_config, config)
+        )
         defaults = tokenizer_defaults(str(config.get("model_type")))
         generation_config = read_object(directory / "generation_config.json")
         stops = _stop_ids(tokenizer, config, generation_config, names)
         stops = stops or _stop_ids(tokenizer, {"eos_token_id": defaults.get("eos_token_ids")}, {}, {})
+        stops = list(dict.fromkeys([*stops, *(llama.end_ids if llama else ())]))
         chat, tools = _templates(directory, tokenizer_config, defaults, partial(ChatTemplate, names=names, clock=clock))
         if chat is None and (source := deepseek_template(str(config.get("model_type")))):
             chat = ChatTemplate(source, names, clock)
-        secret = secrets.token_hex(16) if secret is None else secret
         parser = tokenizer_config.get("tool_parser_type", defaults.get("tool_parser_type"))
         return cls(
             tokenizer,
@@ -154,7 +166,8 @@ class TextModel(TextSide):
             secret,
             tool_template=tools,
             call_parser=parser,
-            usual_sampling=_usual_sampling(generation_config),
+            usual_sampling=_usual_sampling(generation_config) | _suppression(generation_config, llama),
+            begins_chats=tokenizer_config.get(BEGINS_CHATS) is True,
         )
 
     @cached_property
@@ -223,7 +236,7 @@ class TextModel(TextSide):
         if most_tokens is not None:
             # Before the template is rendered, which takes long as well. Templates may leave out parts of completions.
             written = "".join(message["content"] for message in given if message.get("role") != "assistant")
-            refuse_too_long(self._tokenizer, written, most_tokens)
+            refuse_too_long(self._tokenizer.encode, written, most_tokens)
         shield = Shield.over(self._secret_names, [given, tools, template_arguments])
         turns = self._turns_with_tools if tools else self._turns
         guarded = shield.guard(given)
@@ -234,7 +247,14 @@ class TextModel(TextSide):
         render = partial(template.render, tools=shown, template_arguments=shield.guard(template_arguments))
         rendered = render_adapted(render, forms).partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
-        return self._encode(shield.lift(renamed), most_tokens, add_special=False)
+        ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
+        return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids
+
+    @cached_property
+    def _start(self) -> tuple[int, ...]:
+        """The tokens that the model expects before a text."""
+        anchor, surrounded = self.encode_answer(ANCHOR), self.encode_text(ANCHOR)
+        return surrounded[: surrounded.index(anchor[0])] if anchor else surrounded[:1]
 
     def encode_text(
         self, text: str, *, most_tokens: int | None = None, add_special: bool = True, parse_special: bool = True
@@ -244,18 +264,16 @@ class TextModel(TextSide):
 
     def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
         if most_tokens is not None:
-            refuse_too_long(self._tokenizer, prefix + suffix, most_tokens)
+            refuse_too_long(self._tokenizer.encode, prefix + suffix, most_tokens)
         vocabulary = _Vocabulary(self._tokenizer)
-        anchor, surrounded = self.encode_answer(_ANCHOR), self.encode_text(_ANCHOR)
-        adds_space = bool(anchor) and (self._tokenizer.id_to_token(anchor[0]) or "").startswith("▁")
+        anchor = self.encode_answer(ANCHOR)
 
         def encode_part(text: str, continues: bool) -> tuple[int, ...]:
-            if continues and adds_space:
-                return self.encode_answer(_ANCHOR + text)[len(anchor) :]
+            if continues and self._tokenizer.adds_space:
+                return self.encode_answer(ANCHOR + text)[len(anchor) :]
             return self.encode_answer(text)
 
-        start = surrounded[: surrounded.index(anchor[0])] if anchor else surrounded[:1]
-        return start + infill_ids(infill_form(vocabulary), prefix, suffix, vocabulary.__getitem__, encode_part)
+        return self._start + infill_ids(infill_form(vocabulary), prefix, suffix, vocabulary.__getitem__, encode_part)
 
     def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
         return self._cached_breaker_bits(breakers)
@@ -275,15 +293,14 @@ class TextModel(TextSide):
 
     def _encode(self, text: str, most_tokens: int | None, *, add_special: bool) -> tuple[int, ...]:
         if most_tokens is not None:
-            refuse_too_long(self._tokenizer, text, most_tokens)
-        ids = encode(self._tokenizer, text, add_special=add_special)
-        return tuple(self._real_ids.get(token_id, token_id) for token_id in ids)
+            refuse_too_long(self._tokenizer.encode, text, most_tokens)
+        return tuple(self._tokenizer.encode(text, add_special=add_special))
 
 
 class _Vocabulary:
     """The tokens of a tokenizer. Its own method for them copies up to 256 k entries."""
 
-    def __init__(self, tokenizer: Tokenizer) -> None:
+    def __init__(self, tokenizer: GuardedTokenizer | LlamaTokenizer) -> None:
         self._tokenizer = tokenizer
 
     def __contains__(self, token: object) -> bool:
@@ -294,6 +311,22 @@ class _Vocabulary:
         if token_id is None:
             raise KeyError(token)
         return token_id
+
+
+def _llama_tokenizer(directory: Path, settings: Mapping[str, Any], secret: str) -> LlamaTokenizer | None:
+    """The tokenizer of a GGUF model. None if tokenizer.json is to be used: llama.cpp is missing, or refuses the vocabulary."""
+    is_needed = settings.get(NEEDS_LLAMA) is True
+    if is_needed:
+        require_extra(LLAMA, "this model's tokenizer")
+    elif not (directory / GGUF_VOCABULARY).exists() or LLAMA not in installed_extras():
+        return None
+    control = {*settings.get("additional_special_tokens", ()), *named_tokens_of(settings).values()}
+    try:
+        return LlamaTokenizer(directory / GGUF_VOCABULARY, control, secret)
+    except (CorruptModel, MissingExtra):
+        if is_needed:
+            raise
+        return None
 
 
 def _templates(
@@ -311,41 +344,11 @@ def _templates(
     return chat or function_template(defaults.get("chat_template_type")), tools
 
 
-def _mark_special(tokenizer: Tokenizer, named_tokens: Mapping[str, str]) -> dict[int, AddedToken]:
-    """The special tokens: those flagged as special, and the added tokens that a config names.
-
-    A named token that was not added stays as it is: some models use an ordinary word as padding.
-    """
-    added = tokenizer.get_added_tokens_decoder()
-    named = [token for token in added.values() if not token.special and token.content in named_tokens.values()]
-    tokenizer.add_special_tokens(named)
-    contents = {token.content for token in named}
-    return {token_id: token for token_id, token in added.items() if token.special or token.content in contents}
-
-
-def _add_secret_names(
-    tokenizer: Tokenizer, special: Mapping[int, AddedToken], secret: str
-) -> tuple[dict[str, str], dict[int, int]]:
-    """Give each special token its secret name. Returns {its text: secret name} and {id of the secret name: its id}."""
-    names = {token_id: f"\U00100000{secret}{token_id}\U00100001" for token_id in special}
-    # Not normalised, and matched inside words too, so that they are found wherever the template wrote them. Some
-    # tokenizers miss their own special tokens there; the secret would then become a part of the prompt.
-    tokenizer.add_tokens(
-        [
-            AddedToken(names[token_id], lstrip=token.lstrip, rstrip=token.rstrip, normalized=False, special=False)
-            for token_id, token in special.items()
-        ]
-    )
-    real_ids: dict[int, int] = {}
-    for token_id, name in names.items():
-        name_id = tokenizer.token_to_id(name)
-        assert name_id is not None, "just added"
-        real_ids[name_id] = token_id
-    return {token.content: names[token_id] for token_id, token in special.items()}, real_ids
-
-
 def _stop_ids(
-    tokenizer: Tokenizer, config: Mapping[str, Any], generation_config: Mapping[str, Any], names: Mapping[str, str]
+    tokenizer: Tokenizer | LlamaTokenizer,
+    config: Mapping[str, Any],
+    generation_config: Mapping[str, Any],
+    names: Mapping[str, str],
 ) -> list[int]:
     """All ids that any of the files names as the end of a sequence, without duplicates."""
     ids: list[Any] = []
@@ -371,3 +374,12 @@ def _usual_sampling(generation_config: Mapping[str, Any]) -> dict[str, float]:
         if 0 <= value <= most and (value or name != "top_p"):
             usual[name] = int(value) if name == "top_k" else float(value)
     return usual
+
+
+def _suppression(generation_config: Mapping[str, Any], llama: LlamaTokenizer | None) -> dict[str, Any]:
+    """The logit bias against the tokens that llama.cpp never samples, such as the end of an image."""
+    listed = generation_config.get("suppress_tokens")
+    if llama is None or not isinstance(listed, list):
+        return {}
+    ids = [each for each in listed if type(each) is int and 0 <= each < llama.size][:_MAX_BIASED_TOKENS]
+    return {"logit_bias": tuple((each, -100.0) for each in ids)} if ids else {}

@@ -33,12 +33,12 @@ _CONNECTIONS = 8
 
 
 class _Ended(MeshinferError):
-    """The process has ended: it was idle for long, or killed."""
+    """The process has ended: it was idle for long, was killed, or llama.cpp has crashed."""
 
     def __init__(self) -> None:
         super().__init__(
             "the process that tokenizes prompts has ended",
-            do="try again; if it happens again, check whether this machine has enough memory",
+            do="try again; if it happens again, check this machine's free memory, the model's file, and the prompt for huge words",
         )
 
 
@@ -47,6 +47,7 @@ class PromptProcess:
 
     def __init__(self) -> None:
         """Start the process. Raises MeshinferError if that fails."""
+        self._has_ended = False
         self._free: queue.SimpleQueue[MessageSocket] = queue.SimpleQueue()
         command = module_command("meshinfer.text.prompt_process", SOCKET_ARGUMENT)
         try:
@@ -60,7 +61,7 @@ class PromptProcess:
 
     @property
     def is_alive(self) -> bool:
-        return self._process.returncode is None  # the thread that waits for it sets this
+        return not self._has_ended and self._process.returncode is None  # the thread that waits for it sets this
 
     def ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Call the method `name` in the process, and return its result. Blocks.
@@ -74,6 +75,7 @@ class PromptProcess:
             send_packed(connection, request)
             outcome, value = receive_value(connection, as_tuples=True)
         except (EOFError, OSError):
+            self._has_ended = True
             raise _Ended from None
         except BaseException:
             self._process.kill()  # it may have received half of the request
@@ -124,18 +126,20 @@ class TextProcess(TextSide):
         return self._ask("encode_answer", text)
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        """As `PromptProcess.ask`. If the process has ended, ask another one."""
-        process = self._process
+        """As `PromptProcess.ask`. If the process has ended, ask another one.
+
+        These second attempts take turns, so a prompt that crashes llama.cpp again fails alone.
+        """
         try:
-            return process.ask(name, *arguments, **options)
+            return self._process.ask(name, *arguments, **options)
         except _Ended:
             log.info("the process that tokenizes prompts has ended, and is started again")
         with self._starting:
-            if self._process is process:
+            if not self._process.is_alive:
                 started = PromptProcess()
                 started.ask("load", self._directory)
                 self._process = started
-        return self._process.ask(name, *arguments, **options)
+            return self._process.ask(name, *arguments, **options)
 
 
 class TextProcesses:

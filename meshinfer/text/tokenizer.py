@@ -10,14 +10,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
 from meshinfer.base.errors import CorruptModel
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY
+from meshinfer.models.formats.gguf import read_header
+from meshinfer.text.detokenizer import TokenBytes
+from meshinfer.text.encoding import ANCHOR, encode, secret_name
 from meshinfer.text.files import read_object, read_text
+from meshinfer.text.gguf.files import NEEDS_LLAMA
+from meshinfer.text.gguf.tokenizer import own_words
 
 _GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 """They take tokenizer.json as it is, and have no named tokens by default."""
@@ -33,6 +39,66 @@ _TYPES_WITHOUT_LLAMA_RULES = frozenset((
 
 _FLAGS = ("lstrip", "rstrip", "single_word", "normalized", "special")
 _MARKER_CHARACTERS = frozenset("<>[]|{}")
+
+
+class GuardedTokenizer:
+    """A tokenizer that finds special tokens only by their secret names (`model`)."""
+
+    def __init__(self, tokenizer: Tokenizer, named_tokens: Mapping[str, str], secret: str) -> None:
+        """`tokenizer` is modified, so it must not be used elsewhere."""
+        self._tokenizer = tokenizer
+        self.size = tokenizer.get_vocab_size()
+        special = _mark_special(tokenizer, named_tokens)
+        self.special_text = {token_id: token.content for token_id, token in special.items()}
+        self.secret_names, self._real_ids = _add_secret_names(tokenizer, special, secret)
+        """By the texts of the special tokens."""
+        tokenizer.encode_special_tokens = True
+        self.adds_space = any((tokenizer.id_to_token(each) or "").startswith("▁") for each in self.encode(ANCHOR)[:1])
+        """Whether it writes a space before every text."""
+
+    def token_to_id(self, token: str) -> int | None:
+        return self._tokenizer.token_to_id(token)
+
+    def token_bytes(self, silent_ids: Collection[int]) -> TokenBytes:
+        """`silent_ids`: tokens that have no text in a completion."""
+        return TokenBytes(self._tokenizer, {*silent_ids, *self._real_ids})
+
+    def encode(self, text: str, *, add_special: bool = False) -> list[int]:
+        """The token ids of `text`. `add_special`: with the tokens that the model expects around a text."""
+        return [self._real_ids.get(each, each) for each in encode(self._tokenizer, text, add_special=add_special)]
+
+
+def _mark_special(tokenizer: Tokenizer, named_tokens: Mapping[str, str]) -> dict[int, AddedToken]:
+    """The special tokens: those flagged as special, and the added tokens that a config names.
+
+    A named token that was not added stays as it is: some models use an ordinary word as padding.
+    """
+    added = tokenizer.get_added_tokens_decoder()
+    named = [token for token in added.values() if not token.special and token.content in named_tokens.values()]
+    tokenizer.add_special_tokens(named)
+    contents = {token.content for token in named}
+    return {token_id: token for token_id, token in added.items() if token.special or token.content in contents}
+
+
+def _add_secret_names(
+    tokenizer: Tokenizer, special: Mapping[int, AddedToken], secret: str
+) -> tuple[dict[str, str], dict[int, int]]:
+    """Give each special token its secret name. Returns {its text: secret name} and {id of the secret name: its id}."""
+    names = {token_id: secret_name(secret, token_id) for token_id in special}
+    # Not normalised, and matched inside words too, so that they are found wherever the template wrote them. Some
+    # tokenizers miss their own special tokens there; the secret would then become a part of the prompt.
+    tokenizer.add_tokens(
+        [
+            AddedToken(names[token_id], lstrip=token.lstrip, rstrip=token.rstrip, normalized=False, special=False)
+            for token_id, token in special.items()
+        ]
+    )
+    real_ids: dict[int, int] = {}
+    for token_id, name in names.items():
+        name_id = tokenizer.token_to_id(name)
+        assert name_id is not None, "just added"
+        real_ids[name_id] = token_id
+    return {token.content: names[token_id] for token_id, token in special.items()}, real_ids
 
 
 def load_tokenizer(
@@ -75,14 +141,20 @@ def vocabulary_difference(one: Path, other: Path) -> str:
     Raises:
         CorruptModel: a tokenizer is missing or malformed.
     """
-    words, others = (
-        _read_tokenizer(each / "tokenizer.json").get_vocab(with_added_tokens=False) for each in (one, other)
-    )
+    are_gguf = all((each / GGUF_VOCABULARY).exists() for each in (one, other))
+    words, others = _own_words(one, are_gguf), _own_words(other, are_gguf)
     different = sorted((number, word) for word, number in words.items() if others.get(word) != number)
     if different:
         number, word = different[0]
         return f"token {number} of {len(words)} is {word!r} only in the first one"
     return f"it has {len(others)} tokens instead of {len(words)}" if len(others) != len(words) else ""
+
+
+def _own_words(directory: Path, from_gguf: bool) -> dict[str, int]:
+    """The ids of the tokens that are not added."""
+    if from_gguf or read_object(directory / "tokenizer_config.json").get(NEEDS_LLAMA) is True:
+        return own_words(read_header(directory / GGUF_VOCABULARY).metadata)
+    return _read_tokenizer(directory / "tokenizer.json").get_vocab(with_added_tokens=False)
 
 
 def _read_tokenizer(path: Path) -> Tokenizer:
@@ -125,6 +197,11 @@ def _default_names(tokenizer: Tokenizer, settings: Mapping[str, Any], config: Ma
         if name not in settings and type(token_id) is int and 0 <= token_id < 2**31:
             names[name] = tokenizer.id_to_token(token_id)
     return {name: text for name, text in names.items() if text}
+
+
+def named_tokens_of(settings: Mapping[str, Any]) -> dict[str, str]:
+    """The texts of the tokens that these settings name."""
+    return {name: _text(value) for name, value in _named_tokens(settings).items()}
 
 
 def _named_tokens(settings: Mapping[str, Any]) -> dict[str, Any]:

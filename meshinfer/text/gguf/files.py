@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
 from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufHeader, GgufValueType
 from meshinfer.system.files import sync
@@ -26,8 +25,10 @@ from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_convertible, tokenizer_of
 
-NEEDED_EXTRA = "needed_extra"
-"""A key of tokenizer_config.json: the extra without which the tokenizer cannot be loaded."""
+NEEDS_LLAMA = "needs_llama"
+"""A key of tokenizer_config.json: tokenizer.json has no vocabulary."""
+BEGINS_CHATS = "add_bos_token_to_chats"
+"""Another one: conversations begin with the BOS token if texts do. Templates for llama.cpp rely on that."""
 
 _ENDS_OF_TURN = frozenset((
     "<|eot_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|eom_id|>", "<end_of_turn>", "<|end_of_text|>",
@@ -80,14 +81,16 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
         "add_prefix_space": False,
         "additional_special_tokens": list(control),
         "chat_template": templates,
-        **({} if converted else {NEEDED_EXTRA: LLAMA}),
+        NEEDS_LLAMA: not converted,
+        BEGINS_CHATS: True,
     }
     files = {
         TOKENIZER: (converted or _added_tokens(tokens, kinds)).encode(),
         "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
         "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
-        **({} if for_mlx_lm else {GGUF_VOCABULARY: _vocabulary_file(header)}),
     }
+    if not converted or not (for_mlx_lm or _aborts_llama(metadata)):
+        files[GGUF_VOCABULARY] = _vocabulary_file(header)
     for name, content in files.items():
         (directory / name).write_bytes(content)
         sync(directory / name)
@@ -135,12 +138,20 @@ def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) 
     ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
     suggested = {name: metadata.get(f"general.sampling.{key}") for key, name in _SAMPLING.items()}
     # The file contains a float32: 0.949999988 stands for 0.95.
-    sampling = {
+    sampling: dict[str, Any] = {
         name: round(value, 6)
         for name, value in suggested.items()
         if isinstance(value, int | float) and math.isfinite(value)
     }
+    if suppressed := metadata.get("tokenizer.ggml.suppress_tokens"):
+        sampling["suppress_tokens"] = suppressed
     return {"bos_token_id": bos, "eos_token_id": ends if len(ends) > 1 else next(iter(ends), None), **sampling}
+
+
+def _aborts_llama(metadata: Mapping[str, Any]) -> bool:
+    """Whether a token occurs twice, or sentencepiece has no tokens for unknown characters. The conversion accepts both."""
+    tokens = [text for text in metadata["tokenizer.ggml.tokens"] if text]
+    return len(set(tokens)) < len(tokens) or (metadata["tokenizer.ggml.model"] == "llama" and "<0xF0>" not in tokens)
 
 
 def _vocabulary_file(header: GgufHeader) -> bytes:

@@ -18,7 +18,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 
 CONTROL_TOKEN = 3
 """Has no text in an answer, and cannot be written by users."""
-_NORMAL_TOKEN = 1
+_NORMAL_TOKEN, _BYTE_TOKEN = 1, 6
 USER_TOKEN = 4
 """Never split, but text like any other: `<think>`, or a row of spaces."""
 
@@ -73,6 +73,16 @@ _LIKE_LLAMA_3 = ("llama-bpe", "llama3", "llama-v3", "falcon3", "tekken")
 """Their vocabularies contain words that no merge leads to, and by default a text begins with a token of its own."""
 
 _LIKE_QWEN_2 = ("qwen2", "deepseek-r1-qwen")
+
+
+def own_words(metadata: Mapping[str, Any]) -> dict[str, int]:
+    """The ids of a vocabulary's tokens, except those that were added to it."""
+    kinds = metadata.get("tokenizer.ggml.token_type", [])
+    return {
+        text: index
+        for index, text in enumerate(metadata.get("tokenizer.ggml.tokens", []))
+        if index >= len(kinds) or kinds[index] in (_NORMAL_TOKEN, _BYTE_TOKEN)
+    }
 
 
 def is_convertible(metadata: Mapping[str, Any]) -> bool:

@@ -32,6 +32,8 @@ MAX_SOURCE_CHARS = 128 * 1024
 STACK_BYTES = 256 * 1024 * 1024
 """Stack of the threads that compile. llguidance recurses: with the usual 8 MB, a schema in which 1,000 definitions refer to
 each other ends the process. Only what is used takes memory."""
+_STACK_SIZE_LOCK = threading.Lock()
+"""The size is a setting of the whole process."""
 MAX_LEXER_STATES = 50_000
 """Limit for each grammar. A state takes 1 to 2 kB."""
 JSON_OPTIONS: Mapping[str, Any] = {
@@ -134,11 +136,12 @@ def with_deep_stack(work: Callable[[], T]) -> T:
         except BaseException as error:  # noqa: BLE001 - the caller gets it
             result.set_exception(error)
 
-    usual = threading.stack_size(STACK_BYTES)
-    try:
-        threading.Thread(target=run, name="compiles a grammar").start()
-    finally:
-        threading.stack_size(usual)
+    with _STACK_SIZE_LOCK:
+        usual = threading.stack_size(STACK_BYTES)
+        try:
+            threading.Thread(target=run, name="deep stack").start()
+        finally:
+            threading.stack_size(usual)
     return result.result()
 
 

@@ -1,0 +1,176 @@
+"""Tokenizes with llama.cpp, from a model's `tokenizer.gguf`. llama.cpp may abort, so an agent never loads this.
+
+The ids are those of llama.cpp's own server. Only the search for special tokens is done here, for two reasons: their texts must
+stay text where a user wrote them, and llama.cpp's search takes quadratic time.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import os
+import re
+from collections.abc import Collection, Iterator
+from functools import partial
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Any
+from weakref import finalize
+
+from meshinfer.base.errors import CorruptModel, MissingExtra
+from meshinfer.models.formats.extras import LLAMA, install_command
+from meshinfer.text.chat_template import WordFinder
+from meshinfer.text.detokenizer import TokenBytes
+from meshinfer.text.encoding import ANCHOR, secret_name
+from meshinfer.text.grammar.compiler import with_deep_stack
+
+_UNKNOWN, _CONTROL, _USER_DEFINED, _LSTRIP, _RSTRIP = 1, 8, 16, 128, 256
+"""Of `llama_token_attr`."""
+_LOG_ERROR = 4
+_SPACE = " \t\n\r\v\f"
+
+USER_TOKENS_PER_CALL = 256
+"""llama.cpp gets a text in parts with this many user-defined tokens, such as Gemma's rows of spaces. Its time is quadratic in it."""
+_SHALLOW_CHARS = 256
+"""Longer texts are tokenized on a deep stack: `std::regex` recurses for each character of a word."""
+
+
+class LlamaTokenizer:
+    """A vocabulary in llama.cpp. Thread-safe. See `tokenizer.GuardedTokenizer` for the members."""
+
+    def __init__(self, file: Path, control: Collection[str], secret: str) -> None:
+        """`control`: the texts of the file's control tokens, some of which llama.cpp would treat as user-defined.
+
+        Raises:
+            CorruptModel: llama.cpp refuses the vocabulary.
+            MissingExtra: llama.cpp cannot be loaded.
+        """
+        self._lc = lc = _binding()
+        model = _load_vocabulary(lc, file)
+        finalize(self, lc.llama_model_free, model).atexit = False
+        self._vocabulary = vocabulary = lc.llama_model_get_vocab(model)
+        if lc.llama_vocab_type(vocabulary) == lc.LLAMA_VOCAB_TYPE_NONE:
+            raise CorruptModel("the model has no tokenizer", expected="a model that reads and writes text")
+        self.size: int = lc.llama_vocab_n_tokens(vocabulary)
+        every = range(self.size)
+        texts = [text.decode("utf-8", "replace") for text in map(partial(lc.llama_vocab_get_text, vocabulary), every)]
+        self._ids = dict(zip(texts, every, strict=True))
+        self._added: dict[int, int] = {
+            token_id: flags
+            for token_id, flags in enumerate(map(partial(lc.llama_vocab_get_attr, vocabulary), every))
+            if flags & (_UNKNOWN | _CONTROL | _USER_DEFINED)
+        }
+        self.special_text = {
+            token_id: texts[token_id]
+            for token_id, flags in self._added.items()
+            if flags & (_UNKNOWN | _CONTROL) or texts[token_id] in control
+        }
+        self.secret_names = {text: secret_name(secret, token_id) for token_id, text in self.special_text.items()}
+        self.end_ids = tuple(token_id for token_id in self._added if lc.llama_vocab_is_eog(vocabulary, token_id))
+        """The tokens at which llama.cpp ends a completion."""
+        self._secret = re.compile(re.escape(secret_name(secret, -1)).replace(r"\-1", r"(\d+)"))
+        found_anywhere = {token_id for token_id, flags in self._added.items() if not flags & (_UNKNOWN | _CONTROL)}
+        self._user_words = WordFinder(texts[token_id] for token_id in found_anywhere - self.special_text.keys())
+        self._unguarded_words = WordFinder(texts[token_id] for token_id in found_anywhere & self.special_text.keys())
+        around = self._call("", add_special=True)
+        start = 1 if lc.llama_vocab_get_add_bos(vocabulary) else 0
+        self._before, self._after = around[:start], around[start:]
+        self.adds_space = b"".join(map(self._piece, self._call("a"))).startswith(b" ")
+        name = next(iter(self.secret_names), "")
+        self._only_first_space = self._call(f"{name}a", parse_special=True)[bool(name) :] != self._call("a")
+
+    def token_to_id(self, token: str) -> int | None:
+        return self._ids.get(token)
+
+    def token_bytes(self, silent_ids: Collection[int]) -> TokenBytes:
+        return TokenBytes.from_pieces(list(map(self._piece, range(self.size))), silent_ids, self.adds_space)
+
+    def encode(self, text: str, *, add_special: bool = False) -> list[int]:
+        ids = self._ids_of(text) if len(text) <= _SHALLOW_CHARS else with_deep_stack(partial(self._ids_of, text))
+        return [*self._before, *ids, *self._after] if add_special else ids
+
+    def _ids_of(self, text: str) -> list[int]:
+        ids: list[int] = []
+        previous = None
+        for part, following in self._parts(text):
+            start = len(part) - len(part.lstrip(_SPACE)) if self._has(previous, _RSTRIP) else 0
+            end = len(part.rstrip(_SPACE)) if self._has(following, _LSTRIP) else len(part)
+            ids += self._plain(part[start:end], continues=previous is not None and self._only_first_space)
+            ids += [] if following is None else [following]
+            previous = following
+        return ids
+
+    def _parts(self, text: str) -> Iterator[tuple[str, int | None]]:
+        """The texts for llama.cpp, each with the token after it."""
+        split = self._secret.split(text)
+        for part, following in zip(split[::2], [*map(int, split[1::2]), None], strict=True):
+            start = 0
+            for word in islice(self._user_words.find(part), USER_TOKENS_PER_CALL, None, USER_TOKENS_PER_CALL):
+                yield part[start : word.start()], self._ids[word[0]]
+                start = word.end()
+            yield part[start:], following
+
+    def _has(self, token_id: int | None, flag: int) -> bool:
+        return token_id is not None and bool(self._added[token_id] & flag)
+
+    def _plain(self, text: str, *, continues: bool) -> list[int]:
+        """No special token is among these ids. llama.cpp would find some of them anyway, unless their texts are cut."""
+        cuts = [0, *(word.start() + 1 for word in self._unguarded_words.find(text)), len(text)]
+        ids: list[int] = []
+        for start, end in pairwise(cuts):
+            if self.adds_space and (start or continues):
+                ids += self._call(ANCHOR + text[start:end])[len(self._call(ANCHOR)) :]
+            else:
+                ids += self._call(text[start:end])
+        return ids
+
+    def _call(self, text: str, *, add_special: bool = False, parse_special: bool = False) -> list[int]:
+        data = text.encode("utf-8", "replace")
+        room = len(data) + 8
+        while True:  # a normalizer may lengthen the text
+            ids = (ctypes.c_int32 * room)()
+            count = self._lc.llama_tokenize(self._vocabulary, data, len(data), ids, room, add_special, parse_special)
+            if count >= 0:
+                return ids[:count]
+            room = -count
+
+    def _piece(self, token_id: int, room: int = 64) -> bytes:
+        buffer = ctypes.create_string_buffer(room)
+        length = self._lc.llama_token_to_piece(self._vocabulary, token_id, buffer, room, 0, False)
+        return buffer.raw[:length] if length >= 0 else self._piece(token_id, -length)
+
+
+def _binding() -> Any:
+    os.environ.setdefault("GGML_NO_BACKTRACE", "1")  # an abort would start a debugger
+    try:
+        return importlib.import_module("llama_cpp.llama_cpp")
+    except (ImportError, OSError, RuntimeError, AttributeError) as error:  # such as a missing driver
+        raise MissingExtra(f"llama.cpp cannot be loaded: {error}", do=f"run `{install_command(LLAMA)}`") from None
+
+
+def _load_vocabulary(lc: Any, file: Path) -> Any:
+    """A model of llama.cpp that has only the vocabulary."""
+    parameters = lc.llama_model_default_params()
+    parameters.vocab_only = True
+    no_devices = (ctypes.c_void_p * 1)()  # asking a GPU for its free memory would take some of it
+    parameters.devices = ctypes.addressof(no_devices)
+    errors: list[bytes] = []
+
+    def log(level: int, text: bytes, _: object) -> None:
+        if level == _LOG_ERROR:
+            errors.append(text)
+
+    callback, usual, usual_data = lc.llama_log_callback(log), lc.llama_log_callback(), ctypes.c_void_p()
+    lc.llama_log_get(ctypes.byref(usual), ctypes.byref(usual_data))
+    lc.llama_log_set(callback, None)
+    try:
+        model = lc.llama_model_load_from_file(os.fsencode(file), parameters)
+    finally:
+        lc.llama_log_set(usual, usual_data)
+    if not model:
+        reason = next(iter(errors), b"").decode("utf-8", "replace").rpartition("vocabulary: ")[2].strip()
+        raise CorruptModel(
+            f"llama.cpp cannot read the model's tokenizer: {reason[:300]}",
+            do="update meshinfer, or take another file of this model",
+        )
+    return model
