@@ -43,6 +43,7 @@ from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.models.transfer.whole_files import TextCache
 from meshinfer.models.versions import announced_versions, observe_versions
+from meshinfer.serving.machine.devices import DevicePorts, NodeDevices, device_rules
 from meshinfer.serving.machine.facts import MachineFacts, gpu_free_bytes, measure_machine, mlx_channels, settings_on
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
@@ -224,7 +225,9 @@ async def run_agent(
             machine.device_memory_bytes,
             gpu_free=gpu_free_bytes if machine.is_discrete else None,
         )
-        runners.ran_out_of_memory = memory.ran_out
+        rules = partial(device_rules, settings, is_further=further is not None)
+        devices = NodeDevices(settings, DevicePorts(this_node.own_card, this_node.announce, rules))
+        runners.ran_out_of_memory, runners.pool_ran_out = memory.ran_out, devices.ran_out
         speed_probe = node_probe(
             this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit
         )
@@ -251,6 +254,7 @@ async def run_agent(
             outer.start_soon(_set_when_cancelled, asked, name="asked to leave")
             async with trio.open_nursery() as nursery:
                 on_step("opening the network")
+                nursery.start_soon(devices.run, name="devices")
                 await nursery.start(transport.run, name="transport")
                 await nursery.start(mesh.run, name="mesh")
                 nursery.start_soon(serving.run, name="serving")
@@ -279,6 +283,7 @@ async def run_agent(
                 if other_gpus:
                     on_step("starting the other GPUs")
                     await wait_for_nodes(len(other_gpus), transport.node_id, mesh.topology)
+                await devices.wait_until_listed()
                 async with trio.open_nursery() as http:
                     close = trio.Event()
                     texts = TextProcesses()

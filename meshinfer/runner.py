@@ -6,6 +6,7 @@
     tokenizer DIRECTORY       make tokenizer.json from older tokenizer files
     convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory
     accelerator               print which device this machine computes on
+    devices                   print the devices that llama.cpp finds
     speed --kinds K,…         measure this machine's speed and how much memory it can provide
     reference DIRECTORY FILE  print mlx-lm's own results for the self-test's question in FILE
     grammar --fd N …          follow the grammars of a seat's answers; its runner sends orders over the pipe N
@@ -28,6 +29,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
@@ -37,7 +39,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, Protoco
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import exit_on_thread_resource_error
 from meshinfer.engine.interface import Engine, find_engine
-from meshinfer.engine.mlx.cuda import spare_the_gpu
+from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
 from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.pipeline.agent_connection import AgentConnection
@@ -47,8 +49,10 @@ from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.serving.machine.other_programs import wait_for_calm
+from meshinfer.system.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
+from meshinfer.topology.placement import LLAMA_ENGINE, Seat
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -89,6 +93,7 @@ def main() -> None:
     convert.add_argument("--take-source", action="store_true", help="the file may become the new weight file")
     convert.add_argument("--only-headers", action="store_true", help="the data of the tensors is missing")
     commands.add_parser("accelerator")
+    commands.add_parser("devices").add_argument("--only-cpu", action="store_true")
     speed = commands.add_parser("speed")
     speed.add_argument("--kinds", default="")
     speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
@@ -125,6 +130,8 @@ def main() -> None:
             os._exit(0)
         case "reference":
             _job(lambda: _reference(given.directory, given.question))
+        case "devices":
+            _job(lambda: _devices(only_cpu=given.only_cpu))
         case "speed":
             _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes))
         case _:
@@ -146,7 +153,10 @@ def be_seat(connection: socket.socket) -> NoReturn:
     try:
         find_engine().prepare()
         load = first.get()
-        engine = find_engine(load.placement.engine)
+        seat = _seat(load)
+        if seat.engine == LLAMA_ENGINE and not seat.offload.gpus:
+            hide_gpus()
+        engine = find_engine(seat.engine)
         device = engine.prepare()
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer
@@ -213,7 +223,7 @@ def _work(
     """Load the seat, then run steps. Only this thread may use the engine."""
     began = time.monotonic()
     load.placement.validate()
-    share = _, end, _, _ = _share(load)
+    seat = _seat(load)
     stepper = engine.load(
         load,
         lambda done, total, following: agent.send(Loading(done, total, following)),
@@ -225,7 +235,7 @@ def _work(
     # -P as for the runner itself: do not import modules from the current directory.
     command = (sys.executable, "-P", "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", size)
     grammars = GrammarProcess((*command, load.model_path), mailbox.put)
-    if end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
+    if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
         rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
@@ -233,19 +243,23 @@ def _work(
         load = load.rebound(rebind)
         load.placement.validate()
         after = load.placement
-        if (_share(load), after.model_digest, after.engine) != (share, before.model_digest, before.engine):
+        if (_seat(load), after.model_digest) != (seat, before.model_digest):
             raise ProtocolError(
-                f"a rebinding of layers and rank {share} to {_share(load)}",
+                f"a rebinding of layers and rank {_share(seat)} to {_share(_seat(load))}",
                 expected="the same layers, rank, model and engine",
             )
         engine.rebind(load)
 
 
-def _share(load: LoadSeat) -> tuple[int, int, int, int]:
-    """The layers `[start, end)` of the seat, its rank, and the number of ranks."""
+def _seat(load: LoadSeat) -> Seat:
+    """The seat to load, with its engine written out."""
     if load.seat_index >= len(load.placement.seats):
         raise ProtocolError(f"seat {load.seat_index} of {len(load.placement.seats)}", expected="one of the placement")
     seat = load.placement.seats[load.seat_index]
+    return replace(seat, engine=load.placement.engine_of(seat))
+
+
+def _share(seat: Seat) -> tuple[int, int, int, int]:
     return seat.start, seat.end, seat.rank, seat.ranks
 
 
@@ -309,6 +323,16 @@ def _accelerator() -> str:
             "slow_because": platform.kernels.slow_because,
         }
     )
+
+
+def _devices(*, only_cpu: bool) -> str:
+    if only_cpu:
+        hide_gpus()
+    else:
+        use_cuda()  # as in a seat, which then sees only the node's own GPU
+    from meshinfer.engine.llama.devices import find_devices  # noqa: PLC0415 - needs the extra
+
+    return msgspec.json.encode(find_devices()).decode()
 
 
 def _reference(directory: Path, question: Path) -> str:

@@ -83,20 +83,31 @@ def list_gpus() -> tuple[Gpu, ...]:
     Raises:
         NoDriver: nvidia-smi is missing or fails.
     """
-    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=_WSL_PROGRAMS)
-    if program is None:
-        raise NoDriver("nvidia-smi is not installed")
-    command = [program, f"--query-gpu={_QUERY}", "--format=csv,noheader,nounits"]
-    try:
-        done = run_tool(command, SMI_SECONDS)
-    except OSError as error:
-        raise NoDriver("nvidia-smi does not answer") from error
-    lines = (done.stdout + done.stderr).strip().splitlines()
+    lines = _query(_QUERY)
     # If one of several GPUs has failed, the others are still listed.
     gpus = tuple(gpu for line in lines if (gpu := _parse(line)))
     if not gpus:
         raise NoDriver(f"nvidia-smi says: {lines[0][:200].rstrip('.')}" if lines else "nvidia-smi lists no GPU")
     return gpus
+
+
+def bus_ids() -> dict[str, str]:
+    """The PCI address of each GPU by its UUID, as Linux writes it: `0000:01:00.0`. Empty without a driver. Blocks."""
+    with suppress(NoDriver):
+        found = (re.fullmatch(r"(GPU-\S+), \w*(\w{4}:\w\w:\w\w\.\w)", line) for line in _query("uuid,pci.bus_id"))
+        return {each[1]: each[2].lower() for each in found if each}
+    return {}
+
+
+def _query(fields: str) -> list[str]:
+    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=_WSL_PROGRAMS)
+    if program is None:
+        raise NoDriver("nvidia-smi is not installed")
+    try:
+        done = run_tool([program, f"--query-gpu={fields}", "--format=csv,noheader,nounits"], SMI_SECONDS)
+    except OSError as error:
+        raise NoDriver("nvidia-smi does not answer") from error
+    return (done.stdout + done.stderr).strip().splitlines()
 
 
 def _parse(line: str) -> Gpu | None:
@@ -120,6 +131,20 @@ def own_gpu() -> Gpu | None:
         with suppress(NoDriver):
             return next((gpu for gpu in list_gpus() if gpu.uuid == device), None)
     return None
+
+
+def other_gpus(wanted: Sequence[str], own: Gpu | None) -> tuple[Gpu, ...]:
+    """The GPUs that a node leaves alone: all but its `own`, or without one, those that the user has left out. Blocks."""
+    try:
+        gpus = list_gpus()
+    except NoDriver:
+        return ()
+    chosen, _ = _named(gpus, [own.uuid] if own else wanted or _visible_devices())
+    return tuple(gpu for gpu in gpus if gpu not in chosen)
+
+
+def _visible_devices() -> list[str]:
+    return [word.strip() for word in os.environ.get("CUDA_VISIBLE_DEVICES", ALL).split(",")]
 
 
 def mlx_library() -> Path:
@@ -151,7 +176,7 @@ def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
     is_asked_for = bool(wanted) and ALL not in wanted
     if not wanted:
         chooser = "CUDA_VISIBLE_DEVICES"
-        wanted = [word.strip() for word in os.environ.get(chooser, ALL).split(",")]
+        wanted = _visible_devices()
     is_off = wanted[0] in {"", "-1"} or CPU in wanted
     least_driver = LEAST_DRIVERS.get(build) or max(LEAST_DRIVERS.values())
     try:

@@ -6,7 +6,7 @@ is a further pool. Devices that share memory name the same pool, so it is promis
     machine                            main pool        further pools
     no GPU, an integrated one, a Mac   RAM
     a discrete GPU, MLX on the CPU     RAM              one for each GPU
-    MLX on CUDA                        its GPU          RAM, and one for each GPU that has no node of its own
+    MLX on CUDA                        its GPU          RAM, and one for each discrete GPU of another vendor
 """
 
 from __future__ import annotations

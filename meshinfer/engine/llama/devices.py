@@ -20,8 +20,7 @@ from meshinfer.wire.found_devices import FoundDevice
 
 _CPU, _GPU, _INTEGRATED_GPU = 0, 1, 2
 """Of `ggml_backend_dev_type`. The other types only assist one of these."""
-_LOAD_MODE_MMAP = 1
-_EXPERTS = r"\.ffn_\w+_(ch)?exps"
+_EXPERTS = r"\.ffn_(gate|up|gate_up|down)_(ch)?exps"
 """The routed experts' matrices and biases. Shared experts and the router are used by every token, and stay with their layer."""
 
 
@@ -88,46 +87,36 @@ def _text(value: bytes | None) -> str:
     return (value or b"").decode(errors="replace").strip()
 
 
-def gpu_layer_counts(offload: Offload, layers: int, before: int = 0, after: int = 0) -> list[int]:
-    """How many of llama.cpp's layers each GPU gets. Further blocks go with the seat's nearest layer, as does the LM head."""
-    counts = [each.layers for each in offload.gpus]
-    if counts:
-        counts[0] += before if offload.gpu_layers == layers else 0
-        counts[-1] += after + 1
-    return counts
-
-
-def cpu_experts_pattern(offload: Offload, before: int = 0) -> str:
+def cpu_experts_pattern(offload: Offload) -> str:
     """A regular expression for the names of the experts that the CPU computes. Empty if there are none."""
     layers = max(offload.cpu_expert_layers, offload.disk_expert_layers)
-    return rf"^blk\.({'|'.join(map(str, range(before + layers)))}){_EXPERTS}" if layers else ""
+    return rf"^blk\.({'|'.join(map(str, range(layers)))}){_EXPERTS}" if layers else ""
 
 
-def model_parameters(offload: Offload, layers: int, before: int = 0, after: int = 0) -> Any:
+def model_parameters(offload: Offload, layers: int, after: int = 0) -> Any:
     """The `llama_model_params` for a seat. They must outlive the model, which keeps pointers to their arrays.
 
     Args:
         offload: where the seat has its layers.
         layers: their number.
-        before: further blocks in front of them in the file that llama.cpp loads.
-        after: those behind them.
+        after: further blocks behind them in the file that llama.cpp loads. They go with the last layer, as does the LM head.
 
     Raises:
         MeshinferError: one of the GPUs is not there.
     """
+    assert offload.gpu_layers <= layers, "a valid placement"
     parameters = lc.llama_model_default_params()
-    counts = gpu_layer_counts(offload, layers, before, after)
+    counts = [each.layers for each in offload.gpus]
+    if counts:
+        counts[-1] += after + 1
     # An empty list too, because without one llama.cpp takes all GPUs.
     gpus = (ctypes.c_void_p * (len(counts) + 1))(*(_gpu(each.device_id) for each in offload.gpus))
     split = (ctypes.c_float * lc.llama_max_devices())(*counts)
     overrides = (_Override * 2)()
-    if counts and (pattern := cpu_experts_pattern(offload, before)):
+    if counts and (pattern := cpu_experts_pattern(offload)):
         overrides[0] = _Override(pattern.encode(), ggml_function("ggml_backend_cpu_buffer_type", ctypes.c_void_p)())
         parameters.tensor_buft_overrides = ctypes.addressof(overrides)
     parameters.devices, parameters.tensor_split, parameters.n_gpu_layers = ctypes.addressof(gpus), split, sum(counts)
-    if offload.disk_expert_layers:
-        # Repacking copies weights into RAM. llama.cpp cannot turn it off for single tensors.
-        parameters.load_mode, parameters.use_extra_bufts = _LOAD_MODE_MMAP, False
     parameters.arrays = gpus, split, overrides
     return parameters
 

@@ -7,6 +7,7 @@ subtracts its promises from it, whether or not runners have touched that memory 
 new leases.
 
 On a Mac, Metal's limit bounds it. For a discrete GPU, both terms are those of its own memory, and main memory does not count.
+This is the node's main pool; `serving.machine.devices` follows the others.
 After a failed allocation, the node offers for a while only what its runners really got.
 """
 
@@ -91,9 +92,15 @@ def children_bytes() -> int:
 
 def unlisted_bytes(heartbeats: Iterable[Heartbeat], platform: str = system_name()) -> int:
     """Bytes of runners' arrays that the kernel does not count. Without a footprint it reports the resident set, which may omit Metal's buffers."""
-    if not has_unified_memory(platform):
-        return 0
+    return _beyond_resident(heartbeats) if has_unified_memory(platform) else 0
+
+
+def _beyond_resident(heartbeats: Iterable[Heartbeat]) -> int:
     return sum(max(0, each.active_bytes - each.resident_bytes) for each in heartbeats)
+
+
+def _in_further_pools(card: NodeCard) -> int:
+    return sum(size for seat in card.seats for _, size in seat.pool_bytes)
 
 
 def offered_bytes(
@@ -205,9 +212,15 @@ class UsableMemory:
     async def _read_main_memory(self, now: float) -> None:
         is_due = self._usable.is_changing or now >= self._read_at + CHILDREN_SECONDS
         if is_due or abs(self._available() - self._available_bytes) > NEWS_BYTES:
-            held = await trio.to_thread.run_sync(self._held) + unlisted_bytes(self._heartbeats())
+            held = await trio.to_thread.run_sync(self._held) + self._unlisted_bytes()
             self._available_bytes, self._read_at = self._available(), now
             self._room_bytes = self._available_bytes + held
+
+    def _unlisted_bytes(self) -> int:
+        card = self._card()
+        if not has_unified_memory() and any(device.shares_ram and not device.is_cpu for device in card.devices):
+            return max(0, _beyond_resident(self._heartbeats()) - _in_further_pools(card))  # an integrated GPU's buffers
+        return unlisted_bytes(self._heartbeats())
 
     async def _read_gpu(self, gpu_free: Callable[[], int | None], now: float) -> None:
         """Drivers in containers and WSL do not report what each process holds, so the runners' own figures count."""
@@ -216,7 +229,8 @@ class UsableMemory:
         free, self._read_at = await trio.to_thread.run_sync(gpu_free), now
         card = self._card()
         if free is not None and all(seat.state == "ready" for seat in card.seats):  # others report too little
-            self._room_bytes = free + sum(each.active_bytes + card.runner_overhead_bytes for each in self._heartbeats())
+            held = sum(each.active_bytes + card.runner_overhead_bytes for each in self._heartbeats())
+            self._room_bytes = free + max(0, held - _in_further_pools(card))
 
     def _warn_if_short(self, promised_bytes: int, usable_bytes: int) -> None:
         """Warn once when even the reserve does not cover what is promised."""

@@ -5,11 +5,13 @@ Only the ledger (`serving.seats.ledger`) changes it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, RunnerProgress
+from meshinfer.serving.seats.runner_progress import LOADING_FACTOR, RunnerProgress, offload_seconds
 from meshinfer.topology.card import SeatReport, SeatState
+from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
@@ -76,6 +78,30 @@ class HeldSeat:
     """When it last had a session; before the first one, when it became ready."""
     is_used: bool = False
     """It has had a session."""
+    pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
+    """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
+
+    def promised_in(self, pool: str) -> int:
+        return self._part(self.promised_bytes, pool)
+
+    def warm_in(self, pool: str) -> int:
+        return self._part(self.warm_bytes, pool)
+
+    def held_in(self, pool: str) -> int:
+        return self.promised_in(pool) + self.warm_in(pool)
+
+    def _part(self, main_bytes: int, pool: str) -> int:
+        return main_bytes if pool == MAIN_POOL or not main_bytes else self.pool_bytes.get(pool, 0)
+
+    @property
+    def pools(self) -> tuple[str, ...]:
+        """The pools in which it needs memory. Every runner needs some in the main pool."""
+        return (MAIN_POOL, *self.pool_bytes)
+
+    @property
+    def extra_seconds(self) -> float:
+        """How much longer than usual one of its steps may take, because of where its layers are."""
+        return offload_seconds(self.placement.seats[self.key.seat_index].offload)
 
     @property
     def runs(self) -> bool:
@@ -119,7 +145,8 @@ class HeldSeat:
             (self.is_warm or self.is_loading)
             and self.key.instance_id == key.instance_id
             and self.placement.model_digest == placement.model_digest
-            and ours == theirs
+            and replace(ours, engine=self.placement.engine_of(ours))
+            == replace(theirs, engine=placement.engine_of(theirs))
             and can_link
             and has_draft
         )
@@ -151,4 +178,5 @@ class HeldSeat:
             step_seconds=round(self.step_seconds, 4),
             error=self.error,
             error_code=self.error_code,
+            pool_bytes=tuple(sorted(self.pool_bytes.items())) if self.promised_bytes else (),
         )

@@ -1,6 +1,7 @@
 """The seats that this node holds: a pure state machine, and the only place that promises memory.
 
-A planner proposes a seat; this ledger accepts or refuses it by the memory that is free on this node.
+A planner proposes a seat; this ledger accepts or refuses it by the memory that is free on this node. A seat may need
+memory in several pools, such as the RAM and a GPU (`topology.devices`). It gets all of it or none.
 
                commit            layers loaded          channels open
     leased ─────────────▶ loading ─────────────▶ linking ─────────────▶ ready
@@ -36,7 +37,7 @@ of the next epoch then finds its layers in memory. If no commit uses it, the sea
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
@@ -49,6 +50,7 @@ from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
 from meshinfer.serving.seats.instance_changes import SeatInView, decide
 from meshinfer.serving.seats.runner_progress import RunnerProgress, is_late
 from meshinfer.topology.card import SeatReport
+from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Deletion, SeatRef
 from meshinfer.wire.runner_control import (
@@ -125,7 +127,7 @@ class SeatLedger:
         compile_seconds: float = 0.0,
     ) -> None:
         self._node_id = node_id
-        self._usable_bytes = usable_bytes
+        self._usable = {MAIN_POOL: usable_bytes}
         self._lease_seconds = lease_seconds
         self._load_stall_seconds = load_stall_seconds + compile_seconds
         self._compile_seconds = compile_seconds
@@ -135,9 +137,9 @@ class SeatLedger:
         """When the runners were last checked (`look_at_runners`)."""
         self._epochs = EpochBook()
 
-    def limit_promises(self, usable_bytes: int) -> None:
-        """Limit the sum of all promises. A probe may find that the engine gets less memory than the system reports."""
-        self._usable_bytes = usable_bytes
+    def limit_promises(self, usable_bytes: int, pools: Mapping[str, int] | None = None) -> None:
+        """Limit the sum of all promises, in the main pool and in further ones. What the node can offer changes while it runs."""
+        self._usable = {**(pools or {}), MAIN_POOL: usable_bytes}
 
     # --- calls of planners ----------------------------------------------------------------------
 
@@ -149,6 +151,7 @@ class SeatLedger:
         now: float,
         begun_epoch: int = 0,
         planner: NodeId | None = None,
+        pools: Mapping[str, int] | None = None,
     ) -> float:
         """Promise `need_bytes` to this seat and return the seconds until the promise lapses. Idempotent.
 
@@ -160,6 +163,7 @@ class SeatLedger:
             begun_epoch: the epoch at which this attempt to place the instance began; its retries use higher ones.
                 0 means the epoch of `key`.
             planner: if given, the promise also ends when this node is lost.
+            pools: memory that it needs in further pools.
 
         Raises:
             DeletedMeanwhile: the instance was deleted after this attempt began.
@@ -180,6 +184,8 @@ class SeatLedger:
             if held.state == "leased":
                 held.lapses_at, held.planner = now + self._lease_seconds, planner
             return self._lease_seconds
+        further = {pool: size for pool, size in (pools or {}).items() if size and pool != MAIN_POOL}
+        new = HeldSeat(key, placement, begun_epoch, need_bytes, "leased", 0.0, now, planner=planner, pool_bytes=further)
         if key.epoch == AHEAD:
             if held is not None and held.state != "failed":
                 raise Refused(
@@ -187,7 +193,7 @@ class SeatLedger:
                     expected=f"{held.placement.placement_id}",
                     do="wait until it is used or lapses",
                 )
-            return self._promise(HeldSeat(key, placement, begun_epoch, need_bytes, "leased", 0.0, now, planner=planner))
+            return self._promise(new)
         newest = self.next_epoch(key.instance_id) - 1
         same_plan = any(
             seat.key.instance_id == key.instance_id
@@ -197,7 +203,7 @@ class SeatLedger:
         )
         if key.epoch < newest or (key.epoch == newest and not same_plan):
             raise StaleEpoch(key, newest)
-        return self._promise(HeldSeat(key, placement, begun_epoch, need_bytes, "leased", 0.0, now, planner=planner))
+        return self._promise(new)
 
     def has_layers_of(self, key: SeatKey, placement: Placement) -> bool:
         """Whether this node holds the layers of that seat already, or is loading them."""
@@ -205,20 +211,26 @@ class SeatLedger:
         return exists and any(seat.holds_what(key, placement) for seat in self._seats.values())
 
     def _promise(self, new: HeldSeat) -> float:
-        key, need_bytes = new.key, new.promised_bytes
+        key = new.key
         replaced = [s for s in self._seats.values() if s.key.instance_id == key.instance_id and s.key.epoch < key.epoch]
-        free = self._usable_bytes - self.promised_bytes + sum(seat.promised_bytes for seat in replaced)
-        if need_bytes > free and not self._is_in_memory(new):
-            free = max(0, free)  # negative if `limit_promises` has lowered the limit below what is promised
-            raise NoRoom(
-                f"its layers need {format_bytes(need_bytes)} and {format_bytes(free)} are free here "
-                f"({format_bytes(need_bytes - free)} short)",
-                do="free memory, or plan again with this node's current free memory",
-            )
+        for pool in new.pools:
+            need_bytes = new.promised_in(pool)
+            free = self._free_bytes(pool) + sum(seat.promised_in(pool) for seat in replaced)
+            if need_bytes > free and not self._is_in_memory(new):
+                free = max(0, free)  # negative if `limit_promises` has lowered the limit below what is promised
+                where = "here" if pool == MAIN_POOL else f"in this node's {pool}"
+                raise NoRoom(
+                    f"its layers need {format_bytes(need_bytes)} and {format_bytes(free)} are free {where} "
+                    f"({format_bytes(need_bytes - free)} short)",
+                    do="free memory, or plan again with this node's current free memory",
+                )
         self._epochs.saw(key.instance_id, key.epoch)
         new.lapses_at = new.last_progress_at + self._lease_seconds
         self._seats[key] = new
         return self._lease_seconds
+
+    def _free_bytes(self, pool: str) -> int:
+        return self._usable.get(pool, 0) - sum(seat.promised_in(pool) for seat in self._seats.values())
 
     def _is_in_memory(self, new: HeldSeat) -> bool:
         """Whether a runner holds all that `new` needs. It then keeps it, however little memory is available now."""
@@ -226,7 +238,7 @@ class SeatLedger:
         if any(seat.state == "leased" and seat.key.instance_id != new.key.instance_id for seat in seats):
             return False  # that lease may count on this memory
         held = (seat for seat in seats if seat.key.epoch < new.key.epoch and seat.holds_what(new.key, new.placement))
-        return any(new.promised_bytes <= seat.promised_bytes + seat.warm_bytes for seat in held)
+        return any(all(new.promised_in(pool) <= seat.held_in(pool) for pool in new.pools) for seat in held)
 
     def commit(self, ref: SeatRef, now: float) -> list[SeatEffect]:
         """Start loading the seats that were leased under `ref`.
@@ -257,7 +269,8 @@ class SeatLedger:
                 None,
             )
             if warm is None:
-                seat.state, seat.watch = "loading", RunnerProgress(compile_seconds=self._compile_seconds)
+                extra_seconds = max(self._compile_seconds, seat.extra_seconds)
+                seat.state, seat.watch = "loading", RunnerProgress(compile_seconds=extra_seconds)
                 if seat.key.epoch == AHEAD:
                     seat.lapses_at = now + AHEAD_SECONDS
                 started.append(StartRunner(seat.key, seat.placement))
@@ -432,7 +445,7 @@ class SeatLedger:
             if seat.others_load and not others_load and seat.state == "linking":
                 seat.last_progress_at = now  # all others have loaded: the deadline for opening channels starts now
             seat.others_load = others_load
-            fits_again = self.promised_bytes + seat.warm_bytes <= self._usable_bytes
+            fits_again = all(seat.warm_in(pool) <= self._free_bytes(pool) for pool in seat.pools)
             it = SeatInView(seat, instance, self._node_id, not_lost, self._is_awaited(seat), fits_again)
             decision, why = decide(it)
             match decision:
@@ -467,9 +480,9 @@ class SeatLedger:
                 effects += self._drop(seat, f"no epoch used it within {AHEAD_SECONDS:.0f} s")
             elif seat.alone_since is not None and now >= seat.alone_since + MISSING_GRACE_SECONDS:
                 effects += self._cut(seat, "another seat of its instance is missing", now)
-            elif seat.makes_progress and now >= seat.last_progress_at + self._load_stall_seconds:
+            elif seat.makes_progress and now >= seat.last_progress_at + self._stall_seconds(seat):
                 effects += self.fail(
-                    seat.key, f"no progress for {self._load_stall_seconds:.0f} s while {seat.state}", now
+                    seat.key, f"no progress for {self._stall_seconds(seat):.0f} s while {seat.state}", now
                 )
         return effects
 
@@ -482,7 +495,7 @@ class SeatLedger:
             if seat.alone_since is not None:
                 due.append(seat.alone_since + MISSING_GRACE_SECONDS)
             if seat.makes_progress:
-                due.append(seat.last_progress_at + self._load_stall_seconds)
+                due.append(seat.last_progress_at + self._stall_seconds(seat))
         return min(due, default=None)
 
     # --- queries --------------------------------------------------------------------------------
@@ -536,6 +549,9 @@ class SeatLedger:
                 expected="a seat whose node is the one that is asked",
             )
 
+    def _stall_seconds(self, seat: HeldSeat) -> float:
+        return self._load_stall_seconds + seat.extra_seconds
+
     def _of(self, ref: SeatRef) -> list[HeldSeat]:
         return [
             seat
@@ -561,9 +577,12 @@ class SeatLedger:
         """Drop cut and superseded seats until the promises fit: those cut first go first, those with sessions last."""
         effects: list[SeatEffect] = []
         for seat in sorted(self._seats.values(), key=lambda s: (s.is_superseded, s.lapses_at, s.key.instance_id)):
-            if (seat.state == "cut" or seat.is_superseded) and self.held_bytes > self._usable_bytes:
+            if (seat.state == "cut" or seat.is_superseded) and any(map(self._is_overfull, seat.pools)):
                 effects += self._drop(seat, "its memory is needed")
         return effects
+
+    def _is_overfull(self, pool: str) -> bool:
+        return sum(seat.held_in(pool) for seat in self._seats.values()) > self._usable.get(pool, 0)
 
     def _cut(self, seat: HeldSeat, why: str, now: float) -> list[SeatEffect]:
         """Keep the layers for the next epoch, for at most `WARM_SECONDS`: this epoch cannot continue.

@@ -18,6 +18,7 @@ A runner that is loading gets more time (docs/failures.md has the reasons for al
     stalled   it has not finished a layer in the time that the layer's size allows
 
 On CUDA, any step may be the first to need a kernel, and compile it. So steps and the end of loading get `compile_seconds` more.
+The same holds for llama.cpp on a GPU, and for experts that a step may have to read from the disk (`offload_seconds`).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from meshinfer.topology.placement import Offload
 from meshinfer.wire.runner_control import Heartbeat, Listening, Loading, RunnerMessage
 
 LOOK_SECONDS = 0.25
@@ -90,6 +92,14 @@ model of 20 GB. The headers are read before, so a disk that had spun down is run
 UNCOUNTED_SECONDS = 20.0
 """Limit for the parts of loading that read no layer: headers and model structure at the start, GPU kernels that are
 compiled at the end. smollm2-135m needs 1 s on two busy cores."""
+OFFLOAD_SECONDS = 60.0
+"""A driver compiles each of llama.cpp's shaders when it is first needed. A step whose experts have left the page cache takes a hundred
+times as long as the one before. Raising it delays the detection of a step that hangs."""
+
+
+def offload_seconds(offload: Offload) -> float:
+    """How much longer than usual a step of such a seat may take."""
+    return OFFLOAD_SECONDS if offload.gpus or offload.disk_expert_layers else 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,10 +42,11 @@ from meshinfer.serving.seats.ledger import (
 )
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.serving.seats.runner_progress import LOOK_SECONDS
+from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, offload_seconds
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.devices import RAM_POOL
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
@@ -121,6 +122,8 @@ class SeatRunners:
         """Keeps speed probes and starting runners apart."""
         self.ran_out_of_memory: Callable[[int], None] = lambda _usable_bytes: None
         """Called when an allocation of a runner has failed, with the memory that all runners together can expect."""
+        self.pool_ran_out: Callable[[str, int], None] = lambda _pool, _usable_bytes: None
+        """The same for a further pool."""
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
@@ -348,6 +351,7 @@ class SeatRunners:
             micro_batches = min(micro_batches, len(placement.stages))
         fuses = all(fuses_attention(held.card, topology.by_id[node].arithmetic) for node in placement.node_ids)
         compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
+        compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
         rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)
         return StepsInFlight(micro_batches, predicted.chunks_in_flight, fuses, compile_seconds, rolls_back=rolls_back)
 
@@ -368,7 +372,7 @@ class SeatRunners:
             log.info("seat %s: its layers are loaded, in %.2f s", held.key, message.seconds)
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
             # Before the seat fails: its repair must be planned with the lower figure.
-            self.ran_out_of_memory(self._memory_to_expect(held, message.peak_engine_bytes))
+            self._lower_offer(held, message.peak_engine_bytes)
         if is_of_another_epoch(message, held.key):
             log.debug("seat %s: ignored %r, which is about another epoch", held.key, message)
         elif isinstance(message, Linked):
@@ -385,6 +389,17 @@ class SeatRunners:
             self._perform_soon(effects)
         else:
             self._changed()
+
+    def _lower_offer(self, failed: HeldRunner, peak_engine_bytes: int) -> None:
+        """A GPU refuses allocations long before the RAM does, so a seat that has both has run out on its GPUs."""
+        reports = {SeatKey(each.instance_id, each.epoch, each.seat_index): each for each in self._ledger.reports()}
+        own = dict(reports[failed.key].pool_bytes) if failed.key in reports else {}
+        own.pop(RAM_POOL, None)
+        for pool, size in own.items():
+            promised = sum(dict(each.pool_bytes).get(pool, 0) for each in reports.values())
+            self.pool_ran_out(pool, promised - size + int(SHARE_AFTER_OUT_OF_MEMORY * size))
+        if not own:
+            self.ran_out_of_memory(self._memory_to_expect(failed, peak_engine_bytes))
 
     def _memory_to_expect(self, failed: HeldRunner, peak_engine_bytes: int) -> int:
         """The promises of the other seats, and less than what this runner had when an allocation failed."""

@@ -135,7 +135,8 @@ class SeatService:
         key = SeatKey(lease.instance_id, lease.epoch, lease.seat_index)
         if self._this_node.is_draining and not self._ledger.has_layers_of(key, lease.placement):
             raise PeerLost(LEAVING, do="use another node")
-        self._ledger.limit_promises(self._this_node.own_card().memory_usable_bytes)
+        own = self._this_node.own_card()
+        self._ledger.limit_promises(own.memory_usable_bytes, {each.pool: each.usable_bytes for each in own.pools})
         try:
             need = await self._need_bytes(lease)
             known = planner if planner in self._this_node.mesh.topology().by_id else None

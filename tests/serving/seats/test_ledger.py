@@ -628,3 +628,46 @@ def test_lease_of_a_failed_repair_is_released() -> None:
     book.lease(key(2), placement(), 60 * MIB, now=2.0)
     assert book.release(replace(ref(2), keeps_layers=True), now=3.0) == (60 * MIB, [])
     assert [(report.epoch, report.state) for report in book.reports()] == [(1, "cut")]
+
+
+def on_gpu(book: SeatLedger, instance: str, gpu_mib: int) -> SeatRef:
+    """Lease a seat that needs 10 MiB of RAM and that much of a GPU."""
+    book.lease(SeatKey(InstanceId(instance * 8), 1, 0), placement(), 10 * MIB, 0.0, pools={"Vulkan0": gpu_mib * MIB})
+    return SeatRef(InstanceId(instance * 8), 1, placement().placement_id)
+
+
+def test_a_seat_gets_its_memory_in_all_pools_or_in_none() -> None:
+    book = ledger()
+    book.limit_promises(100 * MIB, {"Vulkan0": 50 * MIB})
+    first = on_gpu(book, "aa", 40)
+    with pytest.raises(NoRoom, match=r"10\S* MiB are free in this node's Vulkan0"):
+        on_gpu(book, "bb", 20)
+    assert [(each.promised_bytes, each.pool_bytes) for each in book.reports()] == [(10 * MIB, (("Vulkan0", 40 * MIB),))]
+    book.release(first, 0.0)
+    on_gpu(book, "bb", 50)
+
+
+def test_a_pool_that_the_node_lacks_has_no_room() -> None:
+    with pytest.raises(NoRoom, match="Vulkan0"):
+        on_gpu(ledger(), "aa", 1)
+
+
+def test_warm_layers_give_way_only_in_the_pool_that_is_needed() -> None:
+    book = ledger()
+    book.limit_promises(100 * MIB, {"Vulkan0": 50 * MIB})
+    ready(book)
+    cut = on_gpu(book, "aa", 40)
+    book.commit(cut, 0.0)
+    book.runner_said(SeatKey(cut.instance_id, 1, 0), Loaded(MIB, MIB, 1.0), 0.0)
+    for each in (ref(), cut):
+        book.release(replace(each, keeps_layers=True), 0.0)
+    assert not any(each.pool_bytes for each in book.reports())
+    effects = book.commit(on_gpu(book, "bb", 20), 0.0)
+    assert [each.key.instance_id for each in effects if isinstance(each, EndRunner)] == [cut.instance_id]
+
+
+def test_a_runner_is_not_reused_for_another_engine() -> None:
+    book, other = ledger(), replace(placement(), engine="llama")
+    ready(book)
+    book.lease(key(2), other, 60 * MIB, 0.0)
+    assert [type(each) for each in book.commit(ref(2, other), 0.0)] == [EndRunner, StartRunner]

@@ -1,0 +1,99 @@
+"""Decides which of llama.cpp's devices this node offers, and from which pool each takes its memory. Pure.
+
+| device | |
+|---|---|
+| a GPU that several backends report | listed once, with the backend that is usually fastest |
+| the GPU on which MLX computes | the main pool, so both engines share one account |
+| another NVIDIA GPU on such a node | left out: it has a node of its own (`gpu_nodes`) |
+| the CPU, an integrated GPU, Metal | the RAM; left out on the node of a further GPU, which offers none |
+| a software renderer | left out unless it is asked for; it takes RAM |
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, Device
+from meshinfer.wire.found_devices import FoundDevice
+
+_SOFTWARE = re.compile(r"llvmpipe|lavapipe|swiftshader|basic render", re.IGNORECASE)
+_PORTABLE_BACKENDS = ("Vulkan", "OpenCL")
+
+
+@dataclass(frozen=True, slots=True)
+class KnownGpu:
+    """An NVIDIA GPU, as its driver lists it."""
+
+    name: str
+    bus_id: str = ""
+
+    def may_be(self, found: FoundDevice) -> bool:
+        if self.bus_id and found.bus_id:
+            return self.bus_id == found.bus_id
+        return self.name.removeprefix("NVIDIA ") == found.name.removeprefix("NVIDIA ")
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceRules:
+    """What the choice depends on besides the devices."""
+
+    own_gpu: KnownGpu | None = None
+    """The discrete GPU on which MLX computes."""
+    other_gpus: tuple[KnownGpu, ...] = ()
+    """Those that belong to other nodes, or that the operator has left out."""
+    is_further: bool = False
+    uses_gpus: bool = True
+    uses_software: bool = False
+
+
+def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[Device, ...]:
+    """The devices for the node's card, the CPU first. A discrete GPU's own pool has its id."""
+    devices: list[Device] = []
+    for each in (*(device for device in found if device.is_cpu), *_distinct_gpus(found)):
+        pool = _pool(each, rules)
+        if pool is not None and (pool == MAIN_POOL or not rules.is_further):
+            devices.append(Device(each.device_id, each.name, each.backend, each.total_bytes, _shares_ram(each), pool))
+    return tuple(devices[:MAX_DEVICES])
+
+
+def _distinct_gpus(found: Sequence[FoundDevice]) -> list[FoundDevice]:
+    """Each GPU once. Without PCI addresses, equal names count as one GPU in different backends, and as several in one."""
+    gpus = sorted((each for each in found if not each.is_cpu), key=lambda each: each.backend in _PORTABLE_BACKENDS)
+    distinct: list[FoundDevice] = []
+    matched = Counter[tuple[str, str]]()
+    for gpu in gpus:
+        twins = (each for each in distinct if each.backend != gpu.backend and not matched[each.device_id, gpu.backend])
+        if twin := next((each for each in twins if _is_same(each, gpu)), None):
+            matched[twin.device_id, gpu.backend] += 1
+        else:
+            distinct.append(gpu)
+    return distinct
+
+
+def _is_same(one: FoundDevice, other: FoundDevice) -> bool:
+    if one.bus_id and other.bus_id:
+        return one.bus_id == other.bus_id
+    return one.name in other.name or other.name in one.name  # Mesa adds its driver's name
+
+
+def _shares_ram(device: FoundDevice) -> bool:
+    return device.is_cpu or device.is_integrated or bool(_SOFTWARE.search(device.name))
+
+
+def _pool(device: FoundDevice, rules: DeviceRules) -> str | None:
+    """None: the device is not offered."""
+    ram = RAM_POOL if rules.own_gpu else MAIN_POOL
+    if device.is_cpu:
+        return ram
+    if not rules.uses_gpus or not device.total_bytes or (_SOFTWARE.search(device.name) and not rules.uses_software):
+        return None
+    if rules.own_gpu and device.backend == "CUDA":  # this node's processes see no other
+        return MAIN_POOL
+    if any(gpu.may_be(device) for gpu in rules.other_gpus):
+        return None
+    if rules.own_gpu and rules.own_gpu.may_be(device):
+        return MAIN_POOL
+    return ram if _shares_ram(device) else device.device_id
