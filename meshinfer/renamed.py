@@ -438,6 +438,7 @@ RENAMED = {
     "base.looking:until": "base.polling:wait_until",
     "engine.blas:cache_directory": "engine.cpu.build:cache_directory",
     "engine.block_layers:BLOCKS": "models.formats.gguf_mlx:BLOCKS",
+    "engine.gguf:GgufHeader": "models.formats.gguf:GgufHeader",
     "engine.blas:use_openblas": "retired.cpu_kernels:use_openblas",
     "engine.batching:Batcher": "retired.batching:Batcher",
     "engine.batching:MicroBatches": "retired.batching:RotatingMicroBatches",
