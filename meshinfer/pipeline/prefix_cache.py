@@ -25,6 +25,9 @@ its longest. The prefix cache and replay logs use the rest. When that is full, t
 A log that was promised to the first stage stays until its session has joined the batch. It fitted when it was promised.
 Meanwhile other logs grow by at most one step per turn, so the limit can be exceeded by that much, and never by more than
 the size of the promised logs. The next step after the session has joined restores the limit. Promised snapshots stay likewise.
+
+An engine may allocate its whole KV pool at once. Entries in that pool then have no size, and only need its free tokens. Logs,
+snapshots and the entries that it moves out of the pool cannot use it. They share `bytes_beside_pool`, in the order above.
 """
 
 from __future__ import annotations
@@ -181,6 +184,8 @@ class SessionTable(Generic[_Cache]):
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
         self.snapshot_bytes = 0
         """Memory that is reserved for snapshots. They also use what the running sessions leave."""
+        self.bytes_beside_pool: int | None = None
+        """Memory in addition to `snapshot_bytes`, if the KV pool is allocated at once."""
         self.keeps_log_ends = False
         """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
         self._running: dict[int, Trace] = {}
@@ -330,6 +335,23 @@ class SessionTable(Generic[_Cache]):
         self.evict_to_fit(further_bytes=size_bytes)
         return True
 
+    def make_room_beside_pool(self, size_bytes: int) -> bool:
+        """Drop logs and entries of ended sessions, so that an entry of this size can leave the pool. False if that is not enough."""
+        ended = [kept for kept in self._kept if not kept.is_interrupted]
+        excess = self.size_bytes + size_bytes - (self.bytes_beside_pool or 0) - self.snapshot_bytes
+        if excess > sum(kept.size_bytes for kept in ended):
+            return False
+        excess -= self._drop_logs(ended, excess)
+        for kept in ended:
+            if excess > 0 and kept.size_bytes:
+                excess -= kept.size_bytes
+                self._kept.remove(kept)
+        return True
+
+    def forget(self, caches: _Cache) -> None:
+        """Remove the entry whose caches the engine has lost."""
+        self._kept[:] = [kept for kept in self._kept if kept.caches is not caches]
+
     def _free(self, growing: int = 0, step_tokens: int = 0) -> tuple[int, int]:
         """The slots and tokens that the running sessions leave, after a step as in `evict_to_fit`."""
         lengths: dict[int, list[int]] = defaultdict(list)
@@ -352,27 +374,50 @@ class SessionTable(Generic[_Cache]):
         free_slots, free_tokens = self._free(growing, step_tokens)
         self._evict_interrupted(free_slots, free_tokens)
         limit = free_tokens * self.token_bytes + free_slots * self.fixed_bytes + self.snapshot_bytes - further_bytes
+        if self.bytes_beside_pool is not None:
+            self._evict_from_pool(free_tokens)
+            limit = self.bytes_beside_pool + self.snapshot_bytes
         if (excess := self.size_bytes - limit) <= 0:
             return
         ended = [kept for kept in self._kept if not kept.is_interrupted]
         others = [*(kept for kept in self._kept if kept.is_interrupted), *(one for one in running if not one.promised)]
         others.sort(key=lambda one: one.log.size_bytes if one.log else 0, reverse=True)
-        for kept in ended:
-            if excess > 0 and kept.log:
-                excess -= kept.log.size_bytes
-                kept.log = None
+        excess -= self._drop_logs(ended, excess)
         if self.keeps_log_ends:
             excess -= self._evict_logs(others, excess, max(0, limit) // (_LOG_ENDS_PART * max(1, len(others))))
         excess -= self._evict_snapshots(excess, MAIN_SNAPSHOTS)
         for kept in ended:
             while excess > 0 and kept in self._kept:
-                if len(kept.snapshots) > _LAST_SNAPSHOTS:
+                if len(kept.snapshots) > (0 if self._is_in_pool(kept) else _LAST_SNAPSHOTS):
                     kept.snapshots.popitem()
+                elif self._is_in_pool(kept):
+                    break
                 else:
                     self._evict(kept, self._tokens_to_free(kept, excess))
                 excess = self.size_bytes - limit
         excess -= self._evict_logs(others, excess)
         self._evict_snapshots(excess)
+
+    def _is_in_pool(self, kept: KeptCaches[_Cache]) -> bool:
+        return self.bytes_beside_pool is not None and not kept.caches.size_bytes
+
+    def _evict_from_pool(self, free_tokens: int) -> None:
+        pooled = [kept for kept in self._kept if self._is_in_pool(kept)]
+        for kept in pooled:
+            excess = sum(len(each.tokens) for each in pooled if each in self._kept) - free_tokens
+            if excess <= 0:
+                return
+            if not kept.is_interrupted:
+                self._evict(kept, excess)
+
+    def _drop_logs(self, entries: Sequence[KeptCaches[_Cache]], size_bytes: int) -> int:
+        """Drop whole logs to free `size_bytes`. Returns the freed bytes."""
+        freed = 0
+        for kept in entries:
+            if freed < size_bytes and kept.log:
+                freed += kept.log.size_bytes
+                kept.log = None
+        return freed
 
     def _evict_logs(self, owners: Sequence[Trace | KeptCaches[_Cache]], size_bytes: int, spared: int = 0) -> int:
         """Drop logs, or their beginnings, to free `size_bytes`, but not the last `spared` bytes of each. Returns the freed bytes."""
