@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
     from meshinfer.wire.steps import StepControl
 
-ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine"}
+ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine", "llama": "meshinfer.engine.llama.engine:LlamaEngine"}
 """The class of each engine, by its name on cards and in placements. Only an engine that is used is imported."""
 
 Array = Any
@@ -177,7 +177,9 @@ class SequenceCache(Protocol):
         ...
 
     @property
-    def size_bytes(self) -> int: ...
+    def size_bytes(self) -> int:
+        """0 while it lies in a KV pool that is allocated at once (`SessionTable.bytes_beside_pool`)."""
+        ...
 
     def copy(self) -> Self: ...
 
@@ -215,7 +217,7 @@ class EngineStage(Protocol):
     outputs: Sequence[Activations]
     """Empty on the last stage."""
     cache_sizes: Sequence[CacheSize] = ()
-    """One for each layer. It may be empty until a step has run."""
+    """One for each layer, or sums over layers of one kind. It may be empty until a step has run."""
     can_batch: bool = True
     """Whether a step may have several rows."""
     can_speculate: bool

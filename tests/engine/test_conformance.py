@@ -18,6 +18,7 @@ import pytest
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
+from meshinfer.models.formats.gguf import read_model_header
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
@@ -33,6 +34,7 @@ from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
+from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
@@ -49,10 +51,18 @@ class Subject:
 
     make: Callable[[], Any]
     write_model: Callable[[Path], Path]
-    """Writes a model of `LAYERS` layers and `VOCABULARY` tokens."""
+    """Writes a model of `LAYERS` layers and `vocabulary` tokens."""
     greedy: Callable[[Path, Sequence[int], int], list[int]]
-    write_with_head: Callable[[Path], Path] = lambda directory: directory
-    """Writes a model of five layers whose MTP head predicts well."""
+    write_with_head: Callable[[Path], Path] | None = None
+    """Writes a model of five layers whose MTP head predicts well. None: the engine runs no such heads."""
+    vocabulary: int = VOCABULARY
+    allocates_pool: bool = False
+    """Whether its KV pool takes the same memory when it is empty."""
+
+
+def llama_subject(recipe: str, **keys: Any) -> Subject:
+    write = partial(write_gguf_model, recipe, layers=LAYERS, keys=keys)
+    return Subject(partial(find_engine, "llama"), write, llama_greedy, None, LLAMA_VOCABULARY, allocates_pool=True)
 
 
 def exact_greedy(_directory: Path, prompt: Sequence[int], count: int) -> list[int]:
@@ -69,7 +79,8 @@ SUBJECTS = {
         plain_greedy,
         partial(write_checkpoint, name="glm4_moe", predicts=True),
     ),
-    "exact": Subject(partial(ExactEngine, VOCABULARY), lambda directory: directory, exact_greedy),
+    "exact": Subject(partial(ExactEngine, VOCABULARY), Path, exact_greedy, Path),
+    "llama": llama_subject("llama"),
 }
 
 
@@ -80,9 +91,11 @@ def write_hybrid(directory: Path) -> Path:
 
 WITH_STATE = {
     "mlx": Subject(partial(find_engine, "mlx"), write_hybrid, plain_greedy),
-    "exact": Subject(partial(ExactEngine, VOCABULARY, is_recurrent=True), lambda directory: directory, exact_greedy),
+    "exact": Subject(partial(ExactEngine, VOCABULARY, is_recurrent=True), Path, exact_greedy),
+    "llama": llama_subject("qwen35", full_attention_interval=2),
+    "llama-window": llama_subject("step35"),
 }
-"""The same engines with a model that has recurrent states."""
+"""The same engines with a model that has recurrent states or sliding windows."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +111,13 @@ class Model:
 @pytest.fixture(params=SUBJECTS)
 def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
     subject = SUBJECTS[request.param]
+    return Model(subject, subject.write_model(tmp_path / "model"))
+
+
+@pytest.fixture(params=[*SUBJECTS, "llama-state", "llama-window"])
+def any_model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
+    """Also with caches that cannot be truncated. MLX's own tests have those for all its families."""
+    subject = SUBJECTS.get(request.param) or WITH_STATE[request.param.removesuffix("-state")]
     return Model(subject, subject.write_model(tmp_path / "model"))
 
 
@@ -210,41 +230,43 @@ def sessions(count: int, sampling: Sampling = GREEDY) -> list[OpenSession]:
 
 
 @pytest.mark.parametrize("cuts", [(), (1,), CUTS])
-def test_batched_sessions_get_the_tokens_of_the_whole_model(model: Model, cuts: Sequence[int]):
-    pipeline = Pipeline(model, cuts)
-    assert pipeline.run(*sessions(10)) == [model.greedy(prompt, 10) for prompt in PROMPTS]
+def test_batched_sessions_get_the_tokens_of_the_whole_model(any_model: Model, cuts: Sequence[int]):
+    pipeline = Pipeline(any_model, cuts)
+    assert pipeline.run(*sessions(10)) == [any_model.greedy(prompt, 10) for prompt in PROMPTS]
     assert max(len(step.rows) for step in pipeline.steps) > 1
 
 
-def test_a_seed_gives_the_same_tokens_alone_and_in_a_split_batch(model: Model):
-    records, whole = sessions(10, Sampling(seed=7, temperature=2)), Pipeline(model, ())
+def test_a_seed_gives_the_same_tokens_alone_and_in_a_split_batch(any_model: Model):
+    records, whole = sessions(10, Sampling(seed=7, temperature=2)), Pipeline(any_model, ())
     alone = [whole.run(record)[0] for record in records]
-    assert Pipeline(model).run(*records) == alone
+    assert Pipeline(any_model).run(*records) == alone
     assert whole.run(*sessions(10, Sampling(seed=8, temperature=2))) != alone
 
 
-def test_speculative_decoding_changes_no_token(model: Model):
-    prompt, pipeline = [1, 2, 3, 4, 5, 6, 7, 8] * 3, Pipeline(model)
-    assert pipeline.run(wanted(1, prompt, 10, GREEDY)) == [model.greedy(prompt, 10)]
+def test_speculative_decoding_changes_no_token(any_model: Model):
+    prompt, pipeline = [1, 2, 3, 4, 5, 6, 7, 8] * 3, Pipeline(any_model)
+    assert pipeline.run(wanted(1, prompt, 10, GREEDY)) == [any_model.greedy(prompt, 10)]
     assert any(step.has_draft_tokens for step in pipeline.steps) == pipeline.stages[0].can_speculate
 
 
-def test_a_model_drafts_its_own_tokens_also_after_a_rejection(model: Model):
-    draft = Pipeline(model, drafts=True).stages[0].draft
+def test_a_model_drafts_its_own_tokens_also_after_a_rejection(any_model: Model):
+    draft = Pipeline(any_model, drafts=True).stages[0].draft
     assert draft is not None
     draft.prefill(PROMPT, 30)
     assert draft.uncached(PROMPT) == 10
     drafted = draft.propose(PROMPT, 4, lambda _: SampleInput(GREEDY, 0))
-    assert drafted == model.greedy(PROMPT, 4)
+    assert drafted == any_model.greedy(PROMPT, 4)
     corrected = [*PROMPT, drafted[0], (drafted[1] + 1) % VOCABULARY]
-    assert draft.uncached(corrected) == 1
-    assert draft.propose(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == model.greedy(corrected, 4)
+    assert draft.uncached(corrected) <= 2  # a state goes back to before the accepted draft token
+    assert draft.propose(corrected, 4, lambda _: SampleInput(GREEDY, 0)) == any_model.greedy(corrected, 4)
 
 
-@pytest.mark.parametrize("name", SUBJECTS)
+@pytest.mark.parametrize("name", [name for name, subject in SUBJECTS.items() if subject.write_with_head])
 def test_an_mtp_head_saves_steps_and_changes_no_token(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(DraftLength, "next", lambda *_: 3)
-    model = Model(SUBJECTS[name], SUBJECTS[name].write_with_head(tmp_path), layers=5)
+    write = SUBJECTS[name].write_with_head
+    assert write is not None
+    model = Model(SUBJECTS[name], write(tmp_path), layers=5)
     record, plain, drafting = wanted(1, PROMPT, 20, Sampling(seed=7)), Pipeline(model), Pipeline(model, mtp=True)
     assert drafting.run(record) == plain.run(record)
     assert sum(step.samples for step in drafting.steps) <= 10
@@ -257,7 +279,7 @@ def test_the_prefix_cache_serves_a_prompt_up_to_its_first_other_token(model: Mod
     assert list(pipeline.origin.cached.values()) == [36]
 
 
-@pytest.mark.parametrize("name", SUBJECTS)
+@pytest.mark.parametrize("name", WITH_STATE)
 def test_a_recurrent_state_is_rolled_back_also_at_a_failover(name: str, tmp_path: Path, monkeypatch: Any):
     subject = WITH_STATE[name]
     model = Model(subject, subject.write_model(tmp_path / "model"))
@@ -269,7 +291,7 @@ def test_a_recurrent_state_is_rolled_back_also_at_a_failover(name: str, tmp_path
     assert pipeline.stages[0].recomputed_tokens <= 1
 
 
-@pytest.mark.parametrize("name", SUBJECTS)
+@pytest.mark.parametrize("name", WITH_STATE)
 def test_a_recurrent_state_is_restored_from_a_snapshot(name: str, tmp_path: Path):
     subject = WITH_STATE[name]
     model = Model(subject, subject.write_model(tmp_path / "model"))
@@ -281,17 +303,17 @@ def test_a_recurrent_state_is_restored_from_a_snapshot(name: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("lost", range(3))
-def test_sessions_continue_with_the_same_tokens_after_a_failover(model: Model, lost: int):
-    pipeline = Pipeline(model)
+def test_sessions_continue_with_the_same_tokens_after_a_failover(any_model: Model, lost: int):
+    pipeline = Pipeline(any_model)
     begun = pipeline.run(*sessions(12), until=lambda: len(pipeline.steps) >= 14)
     assert any(0 < len(tokens) < 12 for tokens in begun)
-    assert pipeline.fail_over(lost) == [model.greedy(prompt, 12) for prompt in PROMPTS]
+    assert pipeline.fail_over(lost) == [any_model.greedy(prompt, 12) for prompt in PROMPTS]
 
 
-def test_preempted_sessions_continue_with_the_same_tokens(model: Model):
-    pipeline, prompts = Pipeline(model, context=80), ([5, 6, 7], [8, 1])
+def test_preempted_sessions_continue_with_the_same_tokens(any_model: Model):
+    pipeline, prompts = Pipeline(any_model, context=80), ([5, 6, 7], [8, 1])
     records = [replace(wanted(number, prompt, 170, GREEDY), guesses=False) for number, prompt in enumerate(prompts, 1)]
-    assert pipeline.run(*records) == [model.greedy(prompt, 170) for prompt in prompts]
+    assert pipeline.run(*records) == [any_model.greedy(prompt, 170) for prompt in prompts]
     assert sum(len(step.started) for step in pipeline.steps) > len(records)
 
 
@@ -304,7 +326,7 @@ def test_ended_sessions_keep_only_their_prefix_cache(model: Model):
         before = stage.read_memory().active
         stage.clear()
         assert stage.sessions.size_bytes == 0
-        assert stage.read_memory().active < before
+        assert stage.read_memory().active < before + model.subject.allocates_pool
 
 
 @pytest.mark.parametrize("is_running", [False, True])
@@ -363,7 +385,7 @@ def test_an_invalid_step_is_refused(model: Model, damage: str):
         case "other shape":
             ids = Tensor(TensorSpec("int32", (2, 2)), ids.data)
         case "unknown token":
-            (ids,) = first.to_tensors([first.token_array([[1, 2, 3, VOCABULARY]])])
+            (ids,) = first.to_tensors([first.token_array([[1, 2, 3, model.subject.vocabulary]])])
         case _:
             control = replace(control, rows=((1, 9, 4),))
     with pytest.raises(ProtocolError):
@@ -377,7 +399,7 @@ def test_an_invalid_step_is_refused(model: Model, damage: str):
 def test_a_card_has_the_sizes_and_cut_points_of_the_model(name: str, tmp_path: Path):
     directory = SUBJECTS[name].write_model(tmp_path / "model")
     card, uses = find_engine(name).describe(directory, ModelId("tiny/model"))
-    assert (card.layer_count, card.vocab_size) == (LAYERS, VOCABULARY)
+    assert (card.layer_count, card.vocab_size) == (LAYERS, SUBJECTS[name].vocabulary)
     assert set(CUTS) <= set(card.cut_points)
     assert uses
     assert all((directory / file).is_file() for file, _ in uses)
@@ -388,7 +410,13 @@ def test_a_model_is_accepted_before_its_weights_are_there(name: str, tmp_path: P
     directory = SUBJECTS[name].write_model(tmp_path / "model")
     engine = find_engine(name)
     for file in {file for file, _ in engine.describe(directory, ModelId("tiny/model"))[1]}:
-        (directory / file).unlink()
+        if file.endswith(".gguf"):  # its header is a part of the config
+            path, tensors = directory / file, read_model_header([directory / file]).tensors.values()
+            path.write_bytes(
+                path.read_bytes()[: min(each.offset for each in tensors)].ljust(path.stat().st_size, b"\0")
+            )
+        else:
+            (directory / file).unlink()
     assert engine.check(directory) is None
 
 

@@ -1,0 +1,141 @@
+"""A llama.cpp context for a range of layers: its size, its memory, and the operations on its sequences.
+
+The KV cache is *unified*: all sequences share one pool of cells, as the sessions of an instance share their KV pool. With flash
+attention, a step reads only the cells of its own sequences, so cached ones cost no time.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+from dataclasses import dataclass
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.units import MIB
+from meshinfer.engine.llama.layer_range import LayerRange, RangeContext
+from meshinfer.engine.llama.library import lc, logged_lines
+from meshinfer.system.cpu import thread_count
+from meshinfer.topology.kv_format import KvFormat
+
+State = NDArray[np.uint8]
+"""A sequence, or only its recurrent states and sliding windows, as llama.cpp saves it."""
+
+MOST_SEQUENCES = 256
+"""llama.cpp's limit."""
+_ONE_SEQUENCE = ("deepseek4", "deepseek41", "minimax-m3")
+"""Their sequences cannot share a pool: each would allocate all of it, or sparse attention would become dense."""
+_COMPRESSING = ("deepseek4", "deepseek41")
+"""Their compressors have states, although llama.cpp does not call them recurrent."""
+_TYPES = {"f32": lc.GGML_TYPE_F32, "f16": lc.GGML_TYPE_F16, "q8": lc.GGML_TYPE_Q8_0}
+_BUFFER = re.compile(r"buffer size = +([\d.]+) MiB")
+
+
+@dataclass(frozen=True, slots=True)
+class CacheTraits:
+    """What the KV cache of a model can do. It is the same for all its ranges of layers."""
+
+    has_state: bool
+    window_tokens: int
+    """0: it has no sliding window."""
+    shares_pool: bool
+    """Whether a context can hold several sequences."""
+
+    @classmethod
+    def of(cls, layers: LayerRange) -> Self:
+        model, architecture = layers.model, layers.header.architecture
+        has_state = lc.llama_model_is_recurrent(model) or lc.llama_model_is_hybrid(model)
+        return cls(
+            has_state or architecture in _COMPRESSING, lc.llama_model_n_swa(model), architecture not in _ONE_SEQUENCE
+        )
+
+    @property
+    def is_truncatable(self) -> bool:
+        return not (self.has_state or self.window_tokens)
+
+    def is_truncatable_at(self, length: int) -> bool:
+        return self.is_truncatable or (not self.has_state and length < self.window_tokens)
+
+
+@dataclass(frozen=True, slots=True)
+class ContextSize:
+    cells: int
+    sequences: int
+    step_tokens: int
+    """Longer steps are split."""
+    logit_rows: int
+    kv_format: KvFormat
+    has_spare_id: bool = False
+    """One more sequence id, after the others."""
+
+
+class Context:
+    """The KV cache and the compute buffers for `layers`. Raises OutOfMemory if they cannot be allocated."""
+
+    def __init__(self, layers: LayerRange, size: ContextSize) -> None:
+        self.layers, self.size, self.traits = layers, size, CacheTraits.of(layers)
+        with logged_lines() as lines:
+            self._range = RangeContext(layers, _parameters(size))
+        self._pointer: Any = self._range.context
+        self._memory: Any = lc.llama_get_memory(self._pointer)
+        self.run = self._range.run
+        self.buffer_bytes = _buffer_bytes(lines)
+        """KV cache, states, compute buffers and outputs, on all devices."""
+
+    def close(self) -> None:
+        self._range.close()
+        self._pointer = self._memory = None
+
+    def length(self, seq_id: int) -> int:
+        return lc.llama_memory_seq_pos_max(self._memory, seq_id) + 1
+
+    def remove(self, seq_id: int, start: int = 0) -> bool:
+        """Remove the positions from `start` on. False if a recurrent state has seen them."""
+        return lc.llama_memory_seq_rm(self._memory, seq_id, start or -1, -1)
+
+    def share(self, source: int, target: int, start: int = 0) -> None:
+        """Let `target` use the cells of `source` from position `start` on."""
+        lc.llama_memory_seq_cp(self._memory, source, target, start or -1, -1)
+
+    def saved_bytes(self, seq_id: int, *, only_state: bool = False) -> int:
+        return lc.llama_state_seq_get_size_ext(self._pointer, seq_id, _flags(only_state))
+
+    def save(self, seq_id: int, *, only_state: bool = False) -> State:
+        state = np.empty(self.saved_bytes(seq_id, only_state=only_state), np.uint8)
+        lc.llama_state_seq_get_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
+        return state
+
+    def load(self, seq_id: int, state: State, *, only_state: bool = False) -> bool:
+        """Replace a sequence, or only its states and windows. False if `state` does not match this context."""
+        read = lc.llama_state_seq_set_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
+        return read == len(state) > 0
+
+
+def _parameters(size: ContextSize) -> Any:
+    parameters = lc.llama_context_default_params()
+    parameters.n_ctx, parameters.n_seq_max = size.cells, size.sequences + size.has_spare_id
+    parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
+    parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)
+    parameters.n_threads = parameters.n_threads_batch = thread_count()
+    parameters.kv_unified, parameters.swa_full, parameters.no_perf = True, False, True
+    parameters.type_k = parameters.type_v = _TYPES[size.kv_format]
+    if size.kv_format == "f32":  # flash attention would convert the whole pool to 16 bits in each step
+        parameters.flash_attn_type = lc.LLAMA_FLASH_ATTN_TYPE_DISABLED
+    return parameters
+
+
+def _buffer_bytes(lines: list[str]) -> int:
+    """The log is the only C interface to these sizes. A buffer that is reserved again counts with its last size."""
+    sizes = [(line[: found.start()], float(found[1])) for line in lines if (found := _BUFFER.search(line))]
+    caches = sum(size for name, size in sizes if "compute" not in name)
+    return int(MIB * (caches + sum({name: size for name, size in sizes if "compute" in name}.values())))
+
+
+def _flags(only_state: bool) -> int:
+    return lc.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if only_state else 0
+
+
+def _address(state: State) -> Any:
+    return state.ctypes.data_as(ctypes.POINTER(ctypes.c_uint8))

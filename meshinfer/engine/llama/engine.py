@@ -1,0 +1,130 @@
+"""llama.cpp behind the engine interface (`engine.interface`). Its stages are `engine.llama.stage.LlamaStage`.
+
+Modules that need the extra are imported inside functions here: a node without it can still check and describe a model.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import importlib
+import logging
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
+from meshinfer.base.units import MIB
+from meshinfer.engine.cpu_sampling import NumpySampler
+from meshinfer.engine.interface import ComputeDevice, Engine, Sampler
+from meshinfer.engine.llama.cuts import layer_count
+from meshinfer.engine.llama.describe import check_runs, describe
+from meshinfer.system.cpu import thread_count
+from meshinfer.system.host import is_linux
+from meshinfer.system.memory import map_large_blocks
+from meshinfer.topology.placement import Offload
+
+if TYPE_CHECKING:
+    from meshinfer.base.ids import ModelId
+    from meshinfer.engine.llama.draft_model import LlamaDraftModel
+    from meshinfer.engine.llama.layer_range import LayerRange
+    from meshinfer.engine.llama.stage import LlamaStage
+    from meshinfer.models.pieces import TensorUse
+    from meshinfer.planning.model_card import ModelCard
+    from meshinfer.wire.runner_control import LoadSeat
+    from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
+
+log = logging.getLogger(__name__)
+
+_MAPPED_BLOCK_BYTES = 4 * MIB
+"""Larger blocks, such as snapshots, return to the system when they are freed. The rows of logits of each step are smaller."""
+
+
+class LlamaEngine(Engine):
+    """Runs GGUF models on the devices that llama.cpp was built for."""
+
+    def __init__(self) -> None:
+        self._stage: LlamaStage | None = None
+
+    def prepare(self) -> ComputeDevice:
+        """No GPU is started here: each seat names its own."""
+        if is_linux():
+            map_large_blocks(_MAPPED_BLOCK_BYTES)
+        importlib.import_module("meshinfer.engine.llama.stage")
+        threads = thread_count()
+        timer = time.process_time if threads == 1 else time.perf_counter  # as in the speed probe
+        return ComputeDevice("llama.cpp", f"{threads} thread{'s' * (threads > 1)}", 0, timer)
+
+    def check(self, directory: Path) -> None:
+        check_runs(directory)
+
+    def describe(
+        self, directory: Path, model_id: ModelId, digest: str = ""
+    ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
+        return describe(directory, model_id, digest)
+
+    def measure(
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+    ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
+        from meshinfer.engine.llama.speed import measure
+
+        return measure(kinds, seconds, memory_bytes)
+
+    def load(
+        self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
+    ) -> LlamaStage:
+        from meshinfer.engine.llama.layer_range import load_range
+        from meshinfer.engine.llama.stage import LlamaStage
+
+        seat = load.placement.seats[load.seat_index]
+        if seat.ranks > 1:
+            raise BadInput("llama.cpp has no tensor parallelism", do="load the model as a pipeline")
+        directory = Path(load.model_path)
+        layers = load_range(
+            directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending
+        )
+        self._stage = stage = LlamaStage(layers, load)
+        if load.draft_path and not load.placement.mtp:
+            stage.draft = _load_draft(load, layers, progress)
+        return stage
+
+    def rebind(self, load: LoadSeat) -> None:
+        if self._stage is not None:
+            self._stage.set_kv_format(load.placement.kv_format)
+            if not load.placement.draft:
+                self._stage.drop_draft()
+
+    def sampler(self) -> Sampler:
+        return NumpySampler()
+
+    @contextmanager
+    def reporting_out_of_memory(self) -> Generator[None]:
+        """llama.cpp's own failures are OutOfMemory already (`library.failure`)."""
+        try:
+            yield
+        except MemoryError as error:
+            raise OutOfMemory(f"this node ran out of memory: {error}", do="close other programs") from error
+
+
+def _load_draft(
+    load: LoadSeat, loaded: LayerRange, progress: Callable[[int, int, int], None]
+) -> LlamaDraftModel | None:
+    """Load the draft model on the device of the seat's last layer. The seat also works without it, so an error is only logged."""
+    from meshinfer.engine.llama.draft_model import LlamaDraftModel
+    from meshinfer.engine.llama.layer_range import load_range
+
+    directory, placement, done = Path(load.draft_path), load.placement, loaded.weight_bytes
+    try:
+        count = layer_count(check_runs(directory, placement.draft or "it"))
+        gpus = placement.seats[load.seat_index].offload.gpus[-1:]
+        offload = Offload(tuple(replace(gpu, layers=count) for gpu in gpus))
+        layers = load_range(
+            directory, 0, count, offload, progress=lambda own, total, more: progress(done + own, done + total, more)
+        )
+        return LlamaDraftModel(layers, loaded.vocab_size, placement.context_tokens, placement.kv_format)
+    except MeshinferError as error:
+        log.warning("the draft model cannot be loaded: %s", error)
+        return None

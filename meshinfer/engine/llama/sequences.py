@@ -1,0 +1,296 @@
+"""The KV caches of a stage's sessions and prefix cache, as sequences of one llama.cpp context.
+
+A context allocates all its cells at once, and has few sequence ids: each costs a recurrent state or a sliding window.
+
+    empty ──a step──▶ in the context ──its id or cells are needed──▶ parked in RAM ──no room there──▶ lost
+                            ▲                                             │
+                            └───────────────a session uses it─────────────┘
+
+Detached caches give way, the least recently used first. So the prefix cache never keeps a session from running. A copy shares
+the cells of full attention with its original.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.engine.interface import Array
+from meshinfer.engine.llama.context import Context, State
+from meshinfer.engine.llama.layer_range import Logits
+from meshinfer.engine.llama.library import failure
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StateSnapshot:
+    """The recurrent states and sliding windows of a sequence. Implements `engine.interface.Snapshot`."""
+
+    length: int
+    state: State
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.state)
+
+    def restore(self, cache: KvSequence) -> None:
+        cache.table.go_back(cache, self.length, self)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Parked:
+    state: State
+    cells: int
+    """The length of the sequence in `state`. It may have been truncated since."""
+    snapshot: StateSnapshot | None = None
+    """To restore when it is loaded."""
+
+
+@dataclass(slots=True, weakref_slot=True, eq=False)
+class KvSequence:
+    """The KV cache of one sequence. Implements `engine.interface.SequenceCache`."""
+
+    table: SequenceTable
+    length: int = 0
+    seq_id: int | None = None
+    parked: _Parked | None = None
+    is_attached: bool = False
+    used_at: int = 0
+
+    @property
+    def lowest(self) -> int:
+        return 0 if self.table.context.traits.is_truncatable_at(self.length) else self.length
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.parked.state) if self.parked else 0
+
+    def copy(self) -> KvSequence:
+        return self.table.copy(self)
+
+    def shorten(self, length: int) -> None:
+        if length and not self.lowest <= length <= self.length:
+            raise ProtocolError(
+                f"a KV cache is cut to {length} tokens", expected=f"0, or {self.lowest} to {self.length}"
+            )
+        self.table.go_back(self, length)
+
+
+class SequenceTable:
+    """Gives the sequence ids and cells of a context to KV caches.
+
+    Args:
+        context: its `size.sequences` ids are all free.
+        make_room: frees that many bytes of RAM for a detached cache, if it can.
+        on_lost: called with a detached cache that has become empty for lack of memory.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        make_room: Callable[[int], bool] = lambda _: False,
+        on_lost: Callable[[KvSequence], None] = lambda _: None,
+    ) -> None:
+        self.context = context
+        self._make_room, self._on_lost = make_room, on_lost
+        self._holders: dict[int, weakref.ref[KvSequence]] = {}
+        """By sequence id. The id of a cache that nobody refers to is freed before the next one is taken."""
+        self._clock = itertools.count(1)
+        self._pinned: KvSequence | None = None
+
+    def run(self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, logits: Logits) -> Array:
+        """Run the layers on one row for each cache. The arguments and results are those of `RangeContext.run`."""
+        self.prepare(caches, tokens.size)
+        seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
+        results = self.context.run(seq_ids, [cache.length for cache in caches], tokens, hidden, logits=logits)
+        for cache in caches:
+            cache.length += tokens.shape[1]
+        return results
+
+    def prepare(self, caches: Collection[KvSequence], tokens: int) -> None:
+        """Bring `caches` into the context, and leave cells for that many further tokens."""
+        now = next(self._clock)
+        for cache in caches:
+            cache.used_at = now
+            if cache.seq_id is None:
+                self._load(cache, caches)
+        self._require_cells(tokens, caches)
+
+    def go_back(self, cache: KvSequence, length: int, snapshot: StateSnapshot | None = None) -> None:
+        """Truncate a cache. Its states and windows come from `snapshot`, if they cannot be truncated."""
+        if not length:
+            self._release(cache)
+            cache.parked = None
+        elif cache.parked:
+            cache.parked = _Parked(cache.parked.state, cache.parked.cells, snapshot or cache.parked.snapshot)
+        elif cache.seq_id is not None and length < cache.length:
+            self._cut(cache.seq_id, length, snapshot)
+        cache.length = length
+
+    def copy(self, source: KvSequence) -> KvSequence:
+        copy = KvSequence(self, source.length, parked=source.parked, used_at=next(self._clock))
+        if source.seq_id is None:
+            return copy
+        # llama.cpp does not reuse shared cells that have left a window, so the copy gets windows of its own.
+        own_cells = min(source.length, self.context.traits.window_tokens)
+        seq_id = self._free_id([source]) if not own_cells or self._free_cells(own_cells, [source]) else None
+        if seq_id is None and not source.is_attached:  # the copy takes the place of the original
+            seq_id = source.seq_id
+            self._park(source, keeps_cells=True)
+        elif seq_id is None:
+            copy.parked = _Parked(self.context.save(source.seq_id), source.length)
+            return copy
+        else:
+            self.context.share(source.seq_id, seq_id)
+            if not self.context.traits.is_truncatable:
+                self._restore(seq_id, self.context.save(source.seq_id, only_state=True))
+        self._hold(copy, seq_id)
+        return copy
+
+    def snapshot(self, cache: KvSequence) -> StateSnapshot:
+        self.prepare([cache], 0)
+        assert cache.seq_id is not None
+        return StateSnapshot(cache.length, self.context.save(cache.seq_id, only_state=True))
+
+    def save(self, cache: KvSequence) -> State:
+        """All of a cache, in llama.cpp's format."""
+        self.prepare([cache], 0)
+        assert cache.seq_id is not None
+        return self.context.save(cache.seq_id)
+
+    def load(self, cache: KvSequence, state: State, length: int) -> bool:
+        """Replace the content of a cache by what `save` gave. False if that is not valid here; the cache is then empty."""
+        self.go_back(cache, 0)
+        if not 0 < length <= self.context.size.cells:
+            return False
+        self.prepare([cache], length)
+        assert cache.seq_id is not None
+        is_valid = self.context.load(cache.seq_id, state) and self.context.length(cache.seq_id) == length
+        if is_valid:
+            cache.length = length
+        else:
+            self._release(cache)
+        return is_valid
+
+    def pin_window(self, cache: KvSequence | None) -> None:
+        """Keep the cells of this cache's sliding windows as they are now, until the next call.
+
+        llama.cpp gives a cell that has left its window to any sequence, unless two share it.
+        """
+        spare_id = self.context.size.sequences
+        if self._pinned is not None:
+            self.context.remove(spare_id)
+        self._pinned = cache
+        if cache is not None and cache.seq_id is not None:
+            self.context.share(cache.seq_id, spare_id, max(0, cache.length - self.context.traits.window_tokens))
+
+    def replace_context(self, make: Callable[[], Context], free_bytes: int) -> None:
+        """Free the context, and move the caches to a new one as far as they fit. On their way they take at most `free_bytes`."""
+        self.pin_window(None)
+        moving: list[KvSequence] = []
+        for cache in sorted(self._in_context(), key=lambda cache: -cache.used_at):
+            assert cache.seq_id is not None
+            if (size_bytes := self.context.saved_bytes(cache.seq_id)) <= free_bytes:
+                free_bytes -= size_bytes
+                cache.parked, cache.seq_id = _Parked(self.context.save(cache.seq_id), cache.length), None
+                moving.append(cache)
+            else:
+                self._lose(cache)
+        self._holders.clear()
+        self.context.close()
+        self.context = make()
+        cells = self.context.size.cells
+        for cache in moving[: self.context.size.sequences]:
+            if cache.length <= cells:
+                cells -= cache.length
+                self._load(cache, moving)
+
+    def fits(self, cache: KvSequence) -> bool:
+        """False for a cache that was parked in a larger context."""
+        return cache.parked is None or cache.parked.cells <= self.context.size.cells
+
+    def _load(self, cache: KvSequence, spared: Collection[KvSequence]) -> None:
+        parked = cache.parked
+        if parked:
+            self._require_cells(parked.cells, spared)
+        seq_id = self._free_id(spared, of_sessions=True)
+        if seq_id is None:
+            raise ProtocolError(f"a step of more than {self.context.size.sequences} sessions")
+        if parked:
+            if not self.context.load(seq_id, parked.state):
+                raise failure("llama.cpp cannot load a KV cache that it has saved")
+            if cache.length < parked.cells:
+                self._cut(seq_id, cache.length, parked.snapshot)
+        cache.parked = None
+        self._hold(cache, seq_id)
+
+    def _cut(self, seq_id: int, length: int, snapshot: StateSnapshot | None) -> None:
+        if snapshot:
+            self._restore(seq_id, snapshot.state)
+        if not self.context.remove(seq_id, length):
+            raise failure(f"llama.cpp cannot truncate a KV cache to {length} tokens")
+
+    def _restore(self, seq_id: int, state: State) -> None:
+        if not self.context.load(seq_id, state, only_state=True):
+            raise failure("llama.cpp cannot restore a snapshot")
+
+    def _require_cells(self, cells: int, spared: Collection[KvSequence]) -> None:
+        if not self._free_cells(cells, spared, of_sessions=True):
+            raise ProtocolError(f"a step beyond the KV pool of {self.context.size.cells} tokens")
+
+    def _free_cells(self, cells: int, spared: Collection[KvSequence], *, of_sessions: bool = False) -> bool:
+        """Shared cells count for each cache, as they do in the prefix cache."""
+        while sum(cache.length for cache in self._in_context()) + cells > self.context.size.cells:
+            if (cache := self._next_to_leave(spared, of_sessions=of_sessions)) is None:
+                return False
+            self._park(cache)
+        return True
+
+    def _free_id(self, spared: Collection[KvSequence], *, of_sessions: bool = False) -> int | None:
+        if len(self._in_context()) >= self.context.size.sequences:
+            if (cache := self._next_to_leave(spared, of_sessions=of_sessions)) is None:
+                return None
+            self._park(cache)
+        return next(seq_id for seq_id in itertools.count() if seq_id not in self._holders)
+
+    def _next_to_leave(self, spared: Collection[KvSequence], *, of_sessions: bool) -> KvSequence | None:
+        """Sessions exceed the pool only for a moment: a stage may have a longer cache hit than the scheduler counts."""
+        others = (cache for cache in self._in_context() if cache not in spared and cache is not self._pinned)
+        movable = (cache for cache in others if of_sessions or not cache.is_attached)
+        return min(movable, key=lambda cache: (cache.is_attached, cache.used_at), default=None)
+
+    def _in_context(self) -> list[KvSequence]:
+        caches: list[KvSequence] = []
+        for seq_id, holder in list(self._holders.items()):
+            if (cache := holder()) is None:
+                self.context.remove(seq_id)
+                del self._holders[seq_id]
+            else:
+                caches.append(cache)
+        return caches
+
+    def _park(self, cache: KvSequence, *, keeps_cells: bool = False) -> None:
+        seq_id = cache.seq_id
+        assert seq_id is not None
+        if cache.length and (cache.is_attached or self._make_room(self.context.saved_bytes(seq_id))):
+            cache.parked = _Parked(self.context.save(seq_id), cache.length)
+        if keeps_cells:
+            cache.seq_id = None
+        self._release(cache)
+        if cache.length and not cache.parked:
+            self._lose(cache)
+
+    def _lose(self, cache: KvSequence) -> None:
+        self.go_back(cache, 0)
+        self._on_lost(cache)
+
+    def _hold(self, cache: KvSequence, seq_id: int) -> None:
+        cache.seq_id, self._holders[seq_id] = seq_id, weakref.ref(cache)
+
+    def _release(self, cache: KvSequence) -> None:
+        if cache.seq_id is not None:
+            self.context.remove(cache.seq_id)
+            del self._holders[cache.seq_id]
+            cache.seq_id = None

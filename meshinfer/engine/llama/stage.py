@@ -1,0 +1,332 @@
+"""A stage on llama.cpp: it runs the steps of a seat in one context, whose sequences are its KV caches.
+
+Rows are never padded, so the scheduler's layout of batches is ignored. Rejected draft tokens are dropped in one of three ways:
+
+    full attention      the next step of the session truncates its cache
+    sliding windows     the cells that the step pushes out of the window stay pinned until the verdict
+    recurrent states    they are saved before the step; after a rejection they are restored, and the accepted tokens run again
+
+llama.cpp could keep a state for each draft token instead (`n_rs_seq`). That takes 16 times the memory of all states, and works for
+few architectures.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.base.units import MIB
+from meshinfer.engine.cpu_sampling import NumpySampler
+from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
+from meshinfer.engine.llama.activations import from_tensors, to_tensors
+from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context, ContextSize
+from meshinfer.engine.llama.draft_model import LlamaDraftModel
+from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
+from meshinfer.pipeline.prompt_lookup import MOST_GUESSED
+from meshinfer.pipeline.scheduler import max_step_tokens
+from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.system.memory import available_bytes, resident_bytes
+from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.kv_format import KvFormat
+from meshinfer.wire.frames import Tensor
+from meshinfer.wire.runner_control import LoadSeat
+from meshinfer.wire.steps import StepControl
+
+CACHED_SEQUENCES = 32
+"""Sequence ids beyond the slots, for models with full attention only. Each costs two rows of logits."""
+_EXPORT_HEADER = struct.Struct("<4I")
+"""First and last layer, first and last position; both ranges are half-open."""
+
+
+def llama_host_bytes(pool_bytes: int) -> int:
+    """RAM for replay logs and parked conversations, beside a KV cache pool of this size."""
+    return max(32 * MIB, pool_bytes // 8)
+
+
+@dataclass(frozen=True, slots=True)
+class _Verification:
+    """A speculative step whose draft tokens can still be dropped."""
+
+    control: StepControl
+    before: StateSnapshot | None
+    tokens: Array
+    hidden: Array | None
+
+
+class LlamaStage(PipelineStage):
+    """The layers of one seat. Its arrays are NumPy's."""
+
+    def __init__(self, layers: LayerRange, load: LoadSeat) -> None:
+        placement, traits = load.placement, CacheTraits.of(layers)
+        self._layers, self._traits, self._chunk_tokens = layers, traits, load.prefill_chunk_tokens
+        self._kv_format: KvFormat = placement.kv_format
+        self._running: dict[int, KvSequence] = {}
+        self._verification: _Verification | None = None
+        self._peak_bytes = 0
+        self.vocab_size, self.sampler = layers.vocab_size, NumpySampler()
+        self.inputs = (Activations(("batch", "length", layers.input_width)),) if layers.input_width else ()
+        self.outputs = (Activations(("batch", "length", layers.output_width)),) if layers.output_width else ()
+        self.can_batch, self.can_speculate = traits.shares_pool, True
+        self.is_truncatable, self.needs_snapshots = traits.is_truncatable, not traits.is_truncatable
+        rows, context_tokens = placement.concurrency, placement.context_tokens
+        super().__init__(max_rows=rows, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
+        context = Context(layers, self._size(rows, context_tokens))
+        self._table = SequenceTable(context, self._sessions.make_room_beside_pool, self._sessions.forget)
+        self._measure_cache()
+
+    # --- memory ---------------------------------------------------------------------------------
+
+    @property
+    def cache_bytes(self) -> int:
+        return sum(self._bytes_at(cache.length) for cache in self._running.values())
+
+    @property
+    def batched_rows(self) -> int:
+        return len(self._running)
+
+    def read_memory(self) -> MemoryReading:
+        saved = self._verification.before if self._verification else None
+        active = self._layers.weight_bytes + self._table.context.buffer_bytes + self.sessions.size_bytes
+        active += saved.size_bytes if saved else 0
+        active += self.draft.size_bytes if isinstance(self.draft, LlamaDraftModel) else 0
+        self._peak_bytes = max(self._peak_bytes, active)
+        return MemoryReading(active, 0, resident_bytes(), self._peak_bytes)
+
+    def drop_draft(self) -> None:
+        if isinstance(self.draft, LlamaDraftModel):
+            self.draft.close()
+        self.draft = None
+
+    def set_kv_format(self, kv_format: KvFormat) -> None:
+        """Take the KV format of an epoch, before `resize`. llama.cpp cannot convert the prefix cache, so that is dropped."""
+        if kv_format != self._kv_format:
+            self.clear()
+            self._kv_format = kv_format
+
+    def resize(self, max_rows: int, context_tokens: int) -> None:
+        if isinstance(self.draft, LlamaDraftModel):
+            self.draft.resize(context_tokens, self._kv_format)
+        before, size = self._table.context.size, self._size(max_rows, context_tokens)
+        if size == before:
+            return
+        self.sessions.evict_to_fit()
+        growth_bytes = max(0, self._bytes_at(size.cells) - self._bytes_at(before.cells))
+        self._table.replace_context(lambda: Context(self._layers, size), (available_bytes() - growth_bytes) // 2)
+        for kept in self.sessions.entries:
+            if not self._table.fits(kept.caches):
+                self.sessions.forget(kept.caches)
+        if size.kv_format != before.kv_format:
+            self._measure_cache()
+        self._sessions.bytes_beside_pool = llama_host_bytes(self._bytes_at(size.cells))
+
+    def _size(self, max_rows: int, context_tokens: int) -> ContextSize:
+        traits = self._traits
+        pins_windows = bool(traits.window_tokens) and not traits.has_state and traits.shares_pool
+        sequences = max_rows + CACHED_SEQUENCES * traits.is_truncatable if traits.shares_pool else 1
+        return ContextSize(
+            cells=max_rows * context_tokens,
+            sequences=min(sequences, MOST_SEQUENCES - pins_windows),
+            step_tokens=max(self._chunk_tokens, 1 + MOST_GUESSED),
+            logit_rows=1 + MOST_GUESSED,
+            kv_format=self._kv_format,
+            has_spare_id=pins_windows,
+        )
+
+    def _measure_cache(self) -> None:
+        """Find the sizes of the KV cache by running two tokens. They are sums over all layers."""
+        cache, context = KvSequence(self._table), self._table.context
+        sizes: list[tuple[int, int]] = []
+        for _ in range(min(2, context.size.cells)):
+            self._table.run([cache], *self._dummy_input(1), "last")
+            assert cache.seq_id is not None
+            sizes.append((context.saved_bytes(cache.seq_id), context.saved_bytes(cache.seq_id, only_state=True)))
+        cache.shorten(0)
+        (whole, state), (longer_whole, longer_state) = sizes[0], sizes[-1]
+        window_bytes = longer_state - state
+        self.cache_sizes = [
+            CacheSize(longer_whole - whole - window_bytes, state_bytes=(state - window_bytes) * self._traits.has_state),
+            CacheSize(window_bytes, self._traits.window_tokens),
+        ]
+        self._sessions.bytes_beside_pool = llama_host_bytes(self._bytes_at(context.size.cells))
+
+    def _bytes_at(self, length: int) -> int:
+        """The size of a KV cache with that many tokens."""
+        sizes = self.cache_sizes
+        return sum(each.state_bytes + each.token_bytes * min(length, each.window_tokens or length) for each in sizes)
+
+    # --- steps ----------------------------------------------------------------------------------
+
+    def warm_up(self, tokens: int) -> None:
+        cache = KvSequence(self._table)
+        self._table.run([cache], *self._dummy_input(min(tokens, self._table.context.size.cells)), "last")
+        cache.shorten(0)
+
+    def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        caches = [self._cache_of(number, position) for number, position, _ in control.rows]
+        if len(set(caches)) < len(caches):
+            raise ProtocolError(f"rows {control.rows}", expected="one for each session")
+        hidden = carried[0] if carried else None
+        if self._verification and self._verification.control.cache == control.cache:
+            self._confirm()
+        if any(count != tokens.shape[1] for _, _, count in control.rows):
+            return self._run_padded(control, caches, tokens, hidden)
+        if control.has_draft_tokens:
+            self._begin_verification(control, caches[0], tokens, hidden)
+        logits = "all" if control.has_draft_tokens else "last" if control.samples else "none"
+        results = self._table.run(caches, tokens, hidden, logits)
+        return (results,) if self.outputs else results if control.samples else None
+
+    def _run_padded(
+        self, control: StepControl, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None
+    ) -> Any:
+        """Chunks of several prompts, as first stages of earlier releases send them."""
+        if control.samples:
+            raise ProtocolError(f"rows {control.rows} in a step that samples", expected="no padding")
+        outputs = np.zeros((*tokens.shape, self._layers.output_width), np.float32)
+        for row, (cache, (_, _, count)) in enumerate(zip(caches, control.rows, strict=True)):
+            part = np.s_[row : row + 1, :count]
+            results = (
+                self._table.run([cache], tokens[part], None if hidden is None else hidden[part], "none") if count else 0
+            )
+            if self.outputs:
+                outputs[part] = results
+        return (outputs,) if self.outputs else None
+
+    def _cache_of(self, session: int, position: int) -> KvSequence:
+        if self._sessions.running(session) is None:
+            raise ProtocolError(f"a step of session {session}", expected="one that has started")
+        cache = self._running.get(session) or self._running.setdefault(session, self.new_cache())
+        cache.is_attached = True
+        if cache.length != position:
+            raise ProtocolError(f"session {session} at {position} tokens", expected=str(cache.length))
+        return cache
+
+    def _dummy_input(self, length: int) -> tuple[Array, Array | None]:
+        hidden = np.ones((1, length, self._layers.input_width), np.float32) if self.inputs else None
+        return np.zeros((1, length), np.int32), hidden
+
+    # --- rollback -------------------------------------------------------------------------------
+
+    def _begin_verification(self, control: StepControl, cache: KvSequence, tokens: Array, hidden: Array | None) -> None:
+        if tokens.shape[1] > 1 + MOST_GUESSED:
+            raise ProtocolError(f"{tokens.shape[1] - 1} draft tokens", expected=f"at most {MOST_GUESSED}")
+        if self.is_truncatable:
+            return
+        self._confirm()
+        if self._table.context.size.has_spare_id:
+            self._table.prepare([cache], 0)
+            self._table.pin_window(cache)
+            self._verification = _Verification(control, None, tokens, None)
+        else:  # the inputs may lie in a buffer that the next frame overwrites
+            kept = None if hidden is None else hidden.copy()
+            self._verification = _Verification(control, self._table.snapshot(cache), tokens.copy(), kept)
+
+    def _confirm(self) -> None:
+        self._verification = None
+        self._table.pin_window(None)
+
+    def _roll_back(self, count: int, lengths: dict[int, int]) -> None:
+        """Drop the last `count` tokens of the latest speculative step."""
+        step = self._verification
+        assert step is not None
+        ((session, position, length),) = step.control.rows
+        if not 0 < count < length or session not in self._running:
+            raise ProtocolError(f"a rollback of {count} tokens", expected=f"1 to {length - 1} of a running session")
+        cache, kept = self._running[session], length - count
+        if step.before is None:
+            self._table.go_back(cache, position + kept)
+        else:
+            step.before.restore(cache)
+            self._table.run(
+                [cache], step.tokens[:, :kept], None if step.hidden is None else step.hidden[:, :kept], "none"
+            )
+        self._confirm()
+        if session in lengths:
+            lengths[session] -= count
+
+    # --- arrays ---------------------------------------------------------------------------------
+
+    def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
+        return np.array(rows, np.int32)
+
+    def to_tensors(self, arrays: Sequence[Array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
+        return to_tensors(arrays, encoding)
+
+    def from_tensors(self, tensors: Sequence[Tensor]) -> Sequence[Array]:
+        return from_tensors(tensors)
+
+    # --- KV caches ------------------------------------------------------------------------------
+
+    def new_cache(self) -> KvSequence:
+        return KvSequence(self._table)
+
+    def attach(self, session: int, cache: KvSequence, length: int, batch: int) -> None:
+        del batch
+        cache.shorten(length)
+        cache.is_attached, self._running[session] = True, cache
+        if length:
+            self._table.prepare([cache], 0)
+
+    def truncate(self, session: int, length: int) -> None:
+        self._running[session].shorten(length)
+
+    def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> Mapping[int, KvSequence]:
+        for operation in () if self.is_truncatable else control.operations:
+            step = self._verification
+            is_affected = step is not None and step.control.cache in (operation.cache, *operation.sources)
+            if operation.kind == "trim":
+                if not is_affected or len(operation.rows) != 1:
+                    raise ProtocolError("a rollback", expected="it directly after a speculative step of one session")
+                self._roll_back(operation.rows[0], lengths)
+            elif is_affected:
+                self._confirm()
+        return self._detach({number: lengths[number] for number in keep}, control.ended)
+
+    def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, KvSequence]:
+        lengths = dict(lengths)
+        if self._verification and lengths:
+            self._roll_back(self._verification.control.rows[0][2] - 1, lengths)
+        self._confirm()
+        return self._detach(lengths, list(self._running))
+
+    def _detach(self, kept_lengths: Mapping[int, int], sessions: Sequence[int]) -> dict[int, KvSequence]:
+        kept: dict[int, KvSequence] = {}
+        for number in sessions:
+            if (cache := self._running.pop(number, None)) is not None:
+                cache.is_attached = False
+                if kept_lengths.get(number) == cache.length > 0:
+                    kept[number] = cache
+                else:
+                    cache.shorten(0)
+        return kept
+
+    def copy_cache(self, session: int, length: int) -> KvSequence | None:
+        cache = self._running.get(session)
+        return cache.copy() if cache and cache.length == length else None
+
+    def take_snapshot(self, session: int, length: int) -> StateSnapshot:
+        del length
+        return self._table.snapshot(self._running[session])
+
+    def restore_snapshot(self, session: int, snapshot: StateSnapshot) -> None:
+        snapshot.restore(self._running[session])
+
+    def export_cache(self, cache: KvSequence, start: int) -> bytes:
+        """llama.cpp saves only whole sequences, so the data also has the positions before `start`."""
+        header = _EXPORT_HEADER.pack(self._layers.start, self._layers.end, start, cache.length)
+        return b"".join((header, self._table.save(cache).data))
+
+    def import_cache(self, cache: KvSequence, data: bytes) -> None:
+        size, expected = _EXPORT_HEADER.size, (self._layers.start, self._layers.end, cache.length)
+        *found, length = _EXPORT_HEADER.unpack_from(data.ljust(size))
+        if tuple(found) != expected or not self._table.load(cache, np.frombuffer(data, np.uint8, offset=size), length):
+            raise ProtocolError(
+                f"a KV cache of {len(data)} bytes",
+                expected="one of layers {} to {} from position {}, in this stage's format".format(*expected),
+            )
