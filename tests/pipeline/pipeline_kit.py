@@ -19,10 +19,11 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Seat
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.transport.certificates import Certificate, make_certificate
@@ -277,14 +278,18 @@ class PipelineUnderTest:
         draft: str = "",
         activations: ActivationEncoding = "exact",
         mtp: bool = False,
+        engines: Sequence[str] = (),
+        kv_cache: Literal["", KvFormat] = "",
     ) -> None:
         bounds = [(*edge, rank) for edge in itertools.pairwise([0, *cuts, layers]) for rank in range(ranks)]
         seats = tuple(Seat(NodeId(f"node{i}"), a, b, rank, ranks) for i, (a, b, rank) in enumerate(bounds))
+        if engines:
+            seats = tuple(replace(seat, engine=engine) for seat, engine in zip(seats, engines, strict=True))
         strategy = "pipeline" if ranks == 1 else "hybrid" if cuts else "tensor"
         self.placement = Placement(
             ModelId("tiny"), "digest", layers, strategy, channel, context, concurrency, seats, activations=activations
         )
-        self.placement = replace(self.placement, mtp=mtp)
+        self.placement = replace(self.placement, mtp=mtp, kv_cache=kv_cache)
         self.epoch = EPOCH
         self.chunk = chunk
         self.in_flight, self.draft = in_flight, draft
@@ -305,12 +310,14 @@ class PipelineUnderTest:
             runner.wait_for(Loaded)
             runner.wait_for_nth(Linked, before + 1)
 
-    def replace(self, seat: int, model: Path) -> None:
+    def replace(self, seat: int, model: Path, engine: str = "") -> None:
         """Replace the process of `seat`. The others continue in the next epoch with their loaded layers, as
         `planning.repair` proposes it.
         """
         self.epoch += 1
-        self.placement = replace(self.placement, channel=DIRECT)
+        seats = list(self.placement.seats)
+        seats[seat] = replace(seats[seat], engine=engine or seats[seat].engine)
+        self.placement = replace(self.placement, channel=DIRECT, seats=tuple(seats))
         self.runners[seat].close()
         for index, runner in enumerate(self.runners):
             if index != seat:
