@@ -1,6 +1,6 @@
 """Computes the card of a stored GGUF model from its header. Needs no llama.cpp, so every node can describe and plan.
 
-Weights count as they are in the file. `layer_shapes` gives the caches, and `slices` the legal cuts. A model gets these as cut
+Weights count as they are in the file. `layer_shapes` gives the caches, and `cuts` the legal cuts. A model gets these as cut
 points only if a test has shown equal logits at all of them for its architecture (`models.formats.gguf_architectures`).
 """
 
@@ -15,9 +15,8 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.llama import slices
+from meshinfer.engine.llama import cuts
 from meshinfer.engine.llama.layer_shapes import (
-    BLOCK,
     LayerShape,
     has_cache_per_sequence,
     layer_shapes,
@@ -73,48 +72,46 @@ def describe(
         raise CorruptModel(
             f"{model_id} has invalid metadata: {error}", do="take another GGUF file of the model"
         ) from error
-    uses = {(each.file.name, name): TensorUse(slices.tensor_use(header, name)) for name, each in header.tensors.items()}
+    uses = {(each.file.name, name): TensorUse(cuts.tensor_use(header, name)) for name, each in header.tensors.items()}
     return card, uses
 
 
 def engine_card(header: GgufHeader) -> EngineCard:
     """Where llama.cpp may split the model, or why it may not."""
-    cuts, why_whole = slices.legal_cuts(header), ""
-    if not cuts:
-        why_whole = slices.whole_reason(header) or "it has only one layer"
-    elif reason := _NOT_SHOWN.get(VERDICTS.get(header.architecture, "untested")):
-        cuts, why_whole = (), reason.format(header.architecture)
-    return EngineCard(LLAMA_ENGINE, cuts, why_whole, cache_per_sequence=has_cache_per_sequence(header))
+    points, why_whole = cuts.legal_cuts(header), cuts.whole_reason(header)
+    if points and (reason := _NOT_SHOWN.get(VERDICTS.get(header.architecture, "untested"))):
+        points, why_whole = (), reason.format(header.architecture)
+    return EngineCard(LLAMA_ENGINE, points, why_whole, cache_per_sequence=has_cache_per_sequence(header))
 
 
 def card_of(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
     """The card of a model that llama.cpp can serve. Raises CorruptModel if the header lacks what every model has."""
     _check_complete(header, model_id)
-    count, engine = slices.layer_count(header), engine_card(header)
-    mapped = header.tensors.get(slices.NGRAM_TABLE)
+    count, engine = cuts.layer_count(header), engine_card(header)
+    mapped = header.tensors.get(cuts.NGRAM_TABLE)
     groups: defaultdict[int, list[GgufTensor]] = defaultdict(list)
     for tensor in header.tensors.values():
         if tensor is not mapped:
-            groups[slices.tensor_use(header, tensor.name)].append(tensor)
+            groups[cuts.tensor_use(header, tensor.name)].append(tensor)
     layers = [_layer(header, index, shape, groups[index]) for index, shape in enumerate(layer_shapes(header, count))]
     if mapped:
-        reader = max(0, slices.tensor_use(header, mapped.name))
+        reader = max(0, cuts.tensor_use(header, mapped.name))
         layers[reader] = replace(layers[reader], mapped_bytes=mapped.size_bytes)
-    embedding = header.tensors[slices.EMBEDDING]
-    head = header.tensors.get(slices.HEAD, embedding)
+    embedding = header.tensors[cuts.EMBEDDING]
+    head = header.tensors.get(cuts.HEAD, embedding)
     return ModelCard(
         model_id=model_id,
         digest=digest,
         model_type=header.architecture,
         hidden_size=number(header, "embedding_length"),
-        vocab_size=slices.vocabulary_size(header),
+        vocab_size=cuts.vocabulary_size(header),
         max_context_tokens=number(header, "context_length"),
         layers=_with_repeated_work(layers),
         cut_points=engine.cut_points,
         embedding=_bytes(groups[FIRST] + groups[ENDS]),
         head=_bytes(groups[LAST]),
         tied_embeddings=bool(groups[ENDS]),
-        activation_elements_per_token=max((slices.carried_width(header, cut) for cut in engine.cut_points), default=0),
+        activation_elements_per_token=max((cuts.carried_width(header, cut) for cut in engine.cut_points), default=0),
         float_bytes_per_element=2,
         intermediate_size=max(_inner_width(groups[index], layer) for index, layer in enumerate(layers)),
         attention_heads=max(number(header, "attention.head_count", index) for index in range(count)),
@@ -132,9 +129,9 @@ def card_of(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
 def _check_complete(header: GgufHeader, model_id: ModelId) -> None:
     keys = ("block_count", "embedding_length", "context_length")
     lacking = [f"{header.architecture}.{key}" for key in keys if not number(header, key)]
-    if len(header.shapes.get(slices.EMBEDDING, ())) != 2 or not all(header.shapes[slices.EMBEDDING]):
-        lacking.append(slices.EMBEDDING)
-    if not any(map(BLOCK.fullmatch, header.shapes)):
+    if len(header.shapes.get(cuts.EMBEDDING, ())) != 2 or not all(header.shapes[cuts.EMBEDDING]):
+        lacking.append(cuts.EMBEDDING)
+    if not any(map(cuts.LAYER_TENSOR.fullmatch, header.shapes)):
         lacking.append("layers")
     if lacking:
         raise CorruptModel(f"{model_id} has no {lacking[0]}", do="take another GGUF file of the model")

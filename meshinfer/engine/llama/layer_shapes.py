@@ -6,29 +6,16 @@ name. A test compares the result with llama.cpp's allocations for every tiny mod
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from meshinfer.base.errors import CorruptModel
+from meshinfer.engine.llama import cuts
 from meshinfer.models.formats.gguf import GgufHeader
 
-BLOCK = re.compile(r"blk\.(\d{1,4})\.(.*)")
-"""The name of a layer's tensor."""
-
-_WINDOW_PERIODS = {
-    "afmoe": 4, "cohere2": 4, "cohere2moe": 4, "exaone-moe": 4, "exaone4": 4, "gemma2": 2, "gemma3": 6, "gemma3n": 5,
-    "gpt-oss": 2, "laguna": 4, "limite": 4, "llama4": 4, "mellum": 4, "muse-glimmer": 4, "olmo2": 4, "plamo3": 8,
-    "ricursive": 5, "smallthinker": 4,
-}  # fmt: skip
-"""One layer of so many has full attention, unless the file has a pattern."""
-_FULL_ATTENTION_FIRST = frozenset({"cohere2moe", "laguna", "smallthinker"})
-_LISTED_WINDOWS = frozenset({
-    "beam", "domynedge", "dots3note", "flint", "gemma4", "granite_swa", "inkling2", "inkling2_loop", "kolibri1", "lfm3",
-    "maion-coder", "maple", "mimo2", "muse-spark", "spark2_5", "step35",
-})  # fmt: skip
-"""Their files always have a pattern. Architectures in neither table ignore a window: Mistral's and Phi-3's files name one."""
+_WHOLE_WINDOW_PERIODS = {"exaone4": 4, "gemma3n": 5, "limite": 4, "ricursive": 5}
+"""As `cuts.WINDOW_PERIODS`, for models that are never split."""
 _DEFAULT_WINDOWS = {"exaone4": 4096, "gemma2": 4096, "llama4": 8192}
 _FIXED_WINDOWS = {"llama4": 8192, "smallthinker": 4096}
 _EXAONE_32B_LAYERS = 64
@@ -39,8 +26,6 @@ _INDEXER_ROWS = {
     "mistral-large4": 1, "qwen4exp": 2,
 }  # fmt: skip
 """Sparse attention: the rows that the indexer caches for a token. Pooling needs more than one."""
-_GLM_SHARED_INDEXERS_CONTEXT = 2**20
-"""From GLM-5.2 on, four layers share an indexer. llama.cpp recognises that version by its context."""
 _COMPRESSED = frozenset({"deepseek4", "deepseek41"})
 _DSV4_OVERLAPPING_RATIO = 4
 _CELL_BLOCK, _CHUNK_TOKENS = 256, 512
@@ -71,7 +56,7 @@ class LayerShape:
 def layer_shapes(header: GgufHeader, layers: int) -> list[LayerShape]:
     """The shapes of the first `layers` layers. Raises CorruptModel if a key has the wrong type."""
     tensors: list[set[str]] = [set() for _ in range(layers)]
-    for match in filter(None, map(BLOCK.fullmatch, header.shapes)):
+    for match in filter(None, map(cuts.LAYER_TENSOR.fullmatch, header.shapes)):
         if int(match[1]) < layers:
             tensors[int(match[1])].add(match[2].partition(".")[0])
     if header.architecture in _COMPRESSED:
@@ -131,7 +116,7 @@ def _with_attention(shape: LayerShape, header: GgufHeader, layer: int, layers: i
     shares = _shares_cache(header, layer, layers)
     return replace(
         shape,
-        kv_per_token=(0 if shares else kv) + _indexer_elements(header, layer, kv_heads),
+        kv_per_token=(0 if shares else kv) + _indexer_elements(header, layer),
         shared_kv_per_token=kv if shares else 0,
         window=window,
         attention_width=heads * (key + value),
@@ -145,17 +130,16 @@ def _head_size(header: GgufHeader, key: str, in_window: bool) -> int:
 
 
 def _window(header: GgufHeader, layer: int, layers: int) -> int:
-    name, pattern = header.architecture, "attention.sliding_window_pattern"
+    """llama.cpp ignores the size of a window without a pattern, which Mistral's and Phi-3's files have."""
+    name = header.architecture
     size = number(header, "attention.sliding_window", default=_DEFAULT_WINDOWS.get(name, 0))
     size = size and _FIXED_WINDOWS.get(name, size)
-    if name == "lfm2":
-        return size
-    if name not in _LISTED_WINDOWS | _WINDOW_PERIODS.keys() or (name == "exaone4" and layers != _EXAONE_32B_LAYERS):
+    if name == "exaone4" and layers != _EXAONE_32B_LAYERS:
         return 0
-    if name in _LISTED_WINDOWS or isinstance(header.get(pattern), list):
-        return size if number(header, pattern, layer) else 0
-    period = number(header, pattern, default=_WINDOW_PERIODS[name])
-    return 0 if period and (layer + (name not in _FULL_ATTENTION_FIRST)) % period == 0 else size
+    if has_window := cuts.windows(header):
+        return size * has_window[layer]
+    period = _WHOLE_WINDOW_PERIODS.get(name)
+    return size if name == "lfm2" or (period and (layer + 1) % period) else 0
 
 
 def _shares_cache(header: GgufHeader, layer: int, layers: int) -> bool:
@@ -165,17 +149,13 @@ def _shares_cache(header: GgufHeader, layer: int, layers: int) -> bool:
     return layer >= own or number(header, "attention.kv_source_map", layer, layer) != layer
 
 
-def _indexer_elements(header: GgufHeader, layer: int, kv_heads: int) -> int:
+def _indexer_elements(header: GgufHeader, layer: int) -> int:
     name, key = header.architecture, number(header, "attention.indexer.key_length")
-    usual = True
-    if name == "glm-dsa" and number(header, "context_length") >= _GLM_SHARED_INDEXERS_CONTEXT:
-        usual = layer < 2 or layer % 4 == 2
+    has_indexer = cuts.indexers(header)
     if name == "minimax-m3":
-        usual = layer >= number(header, "leading_dense_block_count")
+        has_indexer = has_indexer or [each >= number(header, "leading_dense_block_count") for each in range(layer + 1)]
         key += _head_size(header, "attention.value_length", False)  # its indexer's cache has unused values
-    if not kv_heads or not number(header, "attention.indexer.types", layer, usual):
-        return 0
-    return _INDEXER_ROWS.get(name, 0) * key
+    return _INDEXER_ROWS.get(name, 0) * key if not has_indexer or has_indexer[layer] else 0
 
 
 def _compressed(header: GgufHeader, layer: int) -> LayerShape:
