@@ -28,7 +28,7 @@ sums with `fsum`, which rounds once (the built-in `sum` differs between Python 3
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import fsum
 from typing import Annotated
@@ -129,6 +129,17 @@ class ModelWork:
 
 
 @dataclass(frozen=True, slots=True)
+class DeviceRun:
+    """Consecutive layers on one device of a node."""
+
+    start: int
+    end: int
+    speed: NodeSpeed
+    experts: NodeSpeed | None = None
+    """The speed of their experts, if these are elsewhere."""
+
+
+@dataclass(frozen=True, slots=True)
 class StageSpeed:
     """A layer range and the speed of its node, or of each rank of its tensor group."""
 
@@ -147,6 +158,8 @@ class StageSpeed:
     """Time that each all-reduce takes in their engines (`planning.all_reduce`)."""
     in_ring: bool = False
     """Whether the ranks pass partial sums from neighbour to neighbour, instead of each to every other."""
+    runs: tuple[DeviceRun, ...] = ()
+    """The layers by device, if the node's engine has several. `ranks` then only gives the times besides the layers."""
 
     def share(self, rank: int) -> float:
         return self.shares[rank] if self.shares else 1 / len(self.ranks)
@@ -270,9 +283,7 @@ def decode_time(model: ModelWork, stage: StageSpeed, batch: int, context: float)
     """One decode step of a stage, with embedding lookup in the first stage, and LM head and sampling in the last."""
     work = stage.work or model
 
-    compute = _over_layers(
-        work.layers[stage.start : stage.end], stage, partial(layer_decode_seconds, batch=batch, context=context)
-    )
+    compute = _over_layers(work.layers[: stage.end], stage, partial(layer_decode_seconds, batch=batch, context=context))
     if stage.start == 0:
         compute += embedding_seconds(work, stage, batch)
     if stage.end == len(work.layers):
@@ -281,18 +292,43 @@ def decode_time(model: ModelWork, stage: StageSpeed, batch: int, context: float)
 
 
 def _over_layers(layers: Sequence[LayerWork], stage: StageSpeed, seconds: Callable[..., float]) -> float:
-    """Sum of `seconds` over `layers`, each on its slowest rank. Equal layers share one object, and are computed once."""
-    slowest = {
-        key: max(seconds(layer, node, share=stage.share(rank)) for rank, node in enumerate(stage.ranks))
-        for key, layer in {id(layer): layer for layer in layers}.items()
-    }
-    return fsum(slowest[id(layer)] for layer in layers)
+    """Sum of `seconds` over the stage's part of a model's first `layers`, each on its device or on its slowest rank."""
+    if stage.runs:
+        on_devices = (
+            (layers[run.start : run.end], partial(with_experts_seconds, seconds, node=run.speed, experts=run.experts))
+            for run in stage.runs
+        )
+        return fsum(_sum_over(*each) for each in on_devices)
+
+    def slowest(layer: LayerWork) -> float:
+        return max(seconds(layer, node, share=stage.share(rank)) for rank, node in enumerate(stage.ranks))
+
+    return _sum_over(layers[stage.start :], slowest)
+
+
+def _sum_over(layers: Sequence[LayerWork], seconds: Callable[[LayerWork], float]) -> float:
+    """Equal layers share one object, and are computed once."""
+    known = {key: seconds(layer) for key, layer in {id(layer): layer for layer in layers}.items()}
+    return fsum(known[id(layer)] for layer in layers)
+
+
+def with_experts_seconds(
+    seconds: Callable[..., float], layer: LayerWork, node: NodeSpeed, experts: NodeSpeed | None
+) -> float:
+    """`seconds` of a layer whose experts have another speed. The fixed time of both stands for the hand-over between them."""
+    if experts is None or not layer.experts:
+        return seconds(layer, node)
+    used = layer.experts_per_token * layer.expert_bytes
+    flops = layer.flops_per_token * used / max(1.0, used + layer.dense_bytes)
+    alone = LayerWork(0.0, flops, experts=layer.experts, experts_per_token=layer.experts_per_token)
+    rest = replace(layer, experts=0, flops_per_token=layer.flops_per_token - flops)
+    return seconds(rest, node) + seconds(replace(alone, expert_bytes=layer.expert_bytes), experts)
 
 
 def prefill_time(model: ModelWork, stage: StageSpeed, chunk: int, context: float) -> StageTime:
     """One prefill chunk of a stage. It runs no LM head, and only `ModelWork.prefilled_layers`."""
     work = stage.work or model
-    layers = work.layers[stage.start : min(stage.end, work.prefilled_layers)]
+    layers = work.layers[: min(stage.end, work.prefilled_layers)]
     compute = _over_layers(layers, stage, partial(layer_prefill_seconds, chunk=chunk, context=context))
     if stage.start == 0:
         compute += embedding_seconds(work, stage, chunk)

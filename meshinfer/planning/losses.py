@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.planning.downloads import as_if_everywhere
+from meshinfer.planning.engines import free_for
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
@@ -96,21 +97,26 @@ def _lost(
         ),
         topology.links,
     )
-    free = sum(node.memory_free_bytes for node in left.nodes)
+    free = sum(free_for(node, card) for node in left.nodes)
     if card.model_id in only_there:
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
     # One session: a request reserves fewer of them when memory is short.
-    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk, placement.kv_format):
+    disk_experts = "now" if placement.allows_disk_experts else ""
+    constraints = Constraints(
+        kv_cache=placement.kv_cache or "auto", engine=placement.forced_engine, disk_experts=disk_experts
+    )
+    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk, placement.kv_format, constraints):
         return None
     workload = Workload(placement.context_tokens, 1, objective="fit")
-    constraints = Constraints(kv_cache=placement.kv_cache or "auto")
     preview = plan(
         as_if_everywhere(left, card), card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk
     )
     if preview.plans:
         return None
     refusal = preview.refusals[0]
+    if refusal.constraint == "engine":
+        return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")
     if refusal.constraint == "cut":  # one node must hold all of it
         need, free = refusal.memory[0].need_bytes, refusal.memory[0].free_bytes
     else:

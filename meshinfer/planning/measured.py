@@ -7,13 +7,15 @@ the third digit changes no plan, and every node plans with the same numbers.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import recurrence_of
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE, Device
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import (
@@ -36,6 +38,8 @@ UNMEASURED_NODE = NodeSpeed(
 """One core of an old laptop: the rate at which one thread reads 4-bit weights, and a tenth of its arithmetic rate."""
 UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
 """The same for a CPU without the kernels."""
+UNMEASURED_GPU_GAIN = 2.0
+"""A GPU of llama.cpp without measurements counts as this many times as fast as its node's CPU. At 1, it would stay unused."""
 FUSED_RECURRENCE = (8.0, 20.0)
 """For a recurrence that a node has not measured: an element of state takes as long as this many bytes of weights in a decode
 step, and as this many FLOPs for each token of a chunk. From the CPU kernels; Metal has fused kernels, too."""
@@ -47,8 +51,8 @@ UNMEASURED_RTT_SECONDS = 0.15
 UNMEASURED_BANDWIDTH = 5e6
 """In bytes per second, as on a crowded Wi-Fi."""
 UNMEASURED_DISK = 3e8
-"""Bytes per second that a disk reads and writes, as of a SATA SSD or a busy NVMe. Nodes do not measure their disks: a
-file that was just written is read back from memory, and avoiding that would take gigabytes of writes."""
+"""Bytes per second that a disk reads and writes, as of a SATA SSD or a busy NVMe. For copying files, nodes do not measure
+it: a file that was just written is read back from memory, and avoiding that would take gigabytes of writes."""
 RETRANSMIT_SECONDS = 0.2
 """Minimum delay by a lost packet: TCP's shortest retransmission timeout on Linux."""
 WITHIN_A_NODE = LinkSpeed(25e-6, 1e9, 25e-6)
@@ -85,6 +89,32 @@ def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
         speed = assumed_speed(node)
         why = "its measured speed is implausible" if measured else "speed not measured yet"
         return NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
+    return _measured_rates(node, measured, card)
+
+
+def has_device_speeds(node: NodeCard, device: Device) -> bool:
+    """`has_speeds` for a device of llama.cpp."""
+    arithmetic = Arithmetic.FLOAT32_OVER_STORED if device.is_cpu else Arithmetic.AS_STORED
+    checks = [is_plausible(each.kind, each.speed, arithmetic, node.cpu_cores) for each in device.speeds]
+    return bool(checks) and all(checks)
+
+
+def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
+    """`node_rates` for a device of llama.cpp. Other programs slow down only the CPU."""
+    device = node.device(device_id)
+    # Like the CPU kernels, llama.cpp computes with weights as they are stored, and has fused recurrences.
+    with_kernels = replace(node, computes_float32=True, keeps_weights=True, speeds=())
+    if device is not None and has_device_speeds(node, device):
+        measured = {each.kind: each.speed for each in device.speeds}
+        return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), measured, card)
+    if device_id == CPU_DEVICE:
+        return replace(node_rates(with_kernels, card), assumed="speed with llama.cpp not measured yet")
+    cpu = device_rates(node, CPU_DEVICE, card)
+    layers, head = (speed.slower(1 / UNMEASURED_GPU_GAIN) for speed in (cpu.layers, cpu.head))
+    return NodeRates(layers, head, f"speed of {device_id} not measured yet")
+
+
+def _measured_rates(node: NodeCard, measured: Mapping[str, NodeSpeed], card: ModelCard) -> NodeRates:
     kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
     missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
     layers, head = (measured.get(kind) or _slowest(measured.values()) for kind in kinds)

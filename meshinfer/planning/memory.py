@@ -3,7 +3,7 @@
 `seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that
 is asked for a lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds`
 gives the same sum for any layer range of one model in constant time, for the searches; a property test
-checks that both agree.
+checks that both agree. These sums are those of MLX; `llama_memory` has those of llama.cpp.
 
 The sessions share a KV pool of context × concurrency tokens, and one may take all of it. They need most when they have equal
 lengths, because sliding windows and recurrent states grow more slowly than a session. So that case is counted.
@@ -13,10 +13,12 @@ The need is monotonic: a range that contains another never needs less. The searc
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from itertools import accumulate
 
+from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.model_card import (
     CACHE_BLOCK_TOKENS,
     MTP_WINDOW_TOKENS,
@@ -29,7 +31,8 @@ from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.work import recurrence_of
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 
 PREFILL_CHUNK_TOKENS = 512
 """Used unless the caller passes another size; also the default of `config.Settings`."""
@@ -73,6 +76,9 @@ def seat_memory(
     the caller knows whether that seat is freed before this one is loaded.
     """
     seat = placement.seats[seat_index]
+    if placement.engine_of(seat) == LLAMA_ENGINE:
+        pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
+        return LlamaNeeds(card, *pool, placement.snapshots).seat_memory(seat.start, seat.end, seat.offload, node)
     arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
     card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
@@ -88,8 +94,8 @@ def seat_memory(
         weights += _bytes_per_rank(layers, seat.ranks) - sum(layers)
         caches = (cache_bytes(card, layer, layer + 1, *terms) for layer in range(seat.start, seat.end))
         cache = _bytes_per_rank(caches, seat.ranks)
-        pool = placement.pool_tokens
-        parts = (snapshot_bytes(card, layer, layer + 1, pool, arithmetic) for layer in range(seat.start, seat.end))
+        tokens = placement.pool_tokens
+        parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
         snapshot = _bytes_per_rank(parts, seat.ranks)
     return SeatMemory(
         node_id=node.node_id,
@@ -103,6 +109,29 @@ def seat_memory(
         state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
         snapshot_bytes=placement.snapshots * snapshot,
         kv_format=card.kv_format,
+    )
+
+
+def with_usable(node: NodeCard, change: Callable[[str, int], int]) -> NodeCard:
+    """`node` with the usable memory of each pool replaced by `change` of (pool, usable bytes)."""
+    pools = tuple(replace(each, usable_bytes=max(0, change(each.pool, each.usable_bytes))) for each in node.pools)
+    return replace(node, memory_usable_bytes=max(0, change(MAIN_POOL, node.memory_usable_bytes)), pools=pools)
+
+
+def beside(node: NodeCard, memory: SeatMemory) -> NodeCard:
+    """`node` as a further seat sees it when a seat with this memory is there."""
+    needs = memory.needs
+    return with_usable(node, lambda pool, usable: usable - needs.get(pool, 0))
+
+
+def with_room_for(node: NodeCard, memory: SeatMemory) -> NodeCard:
+    """`node` with at least this memory free."""
+    promised = Counter[str]({MAIN_POOL: node.memory_promised_bytes})
+    for seat in node.seats:
+        promised.update(dict(seat.pool_bytes))
+    needs = memory.needs
+    return with_usable(
+        node, lambda pool, usable: max(usable, promised[pool] + needs[pool]) if pool in needs else usable
     )
 
 
@@ -349,6 +378,8 @@ class NodeCapacity:
     needs: RangeNeeds
     overhead_bytes: int
     free_bytes: int
+    reach: Mapping[int, int] | None = None
+    """By first layer, the furthest end of a seat, if the sums only estimate that: on a node with several pools or engines."""
 
     def need(self, start: int, end: int) -> int:
         """Bytes of a seat that holds layers `[start, end)`, its runner's overhead included."""
@@ -359,10 +390,13 @@ class NodeCapacity:
 
         An integer, so that all nodes compute the same.
         """
-        return -(-self.need(start, end) * FULL // max(1, self.free_bytes))
+        share = -(-self.need(start, end) * FULL // max(1, self.free_bytes))
+        if self.reach is None:
+            return share
+        return min(share, FULL) if self.fits(start, end) else max(share, FULL + 1)
 
     def fits(self, start: int, end: int) -> bool:
-        return self.need(start, end) <= self.free_bytes
+        return self.need(start, end) <= self.free_bytes if self.reach is None else end <= self.reach[start]
 
 
 FULL = 1 << 20

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.engines import MLX_ALONE
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.problem import memory_in_turn
@@ -20,9 +21,13 @@ from meshinfer.topology.placement import Placement
 
 
 def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> Placement:
-    """`placement` with the model's head, if all its nodes use heads and have the memory beside the usual snapshots."""
+    """`placement` with the model's head, if MLX runs it, and all its nodes use heads and have the memory beside the usual snapshots."""
     own = set(placement.node_ids)
-    if card.mtp is None or not all(node.uses_mtp for node in nodes if node.node_id in own):
+    if (
+        card.mtp is None
+        or placement.engines != MLX_ALONE
+        or not all(node.uses_mtp for node in nodes if node.node_id in own)
+    ):
         return replace(placement, mtp=False) if placement.mtp else placement
     tried = replace(placement, mtp=True, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
     memory = memory_in_turn(card, tried, nodes, prefill_chunk_tokens)

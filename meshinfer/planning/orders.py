@@ -320,12 +320,17 @@ class OrderSearch:
         """
         indices = range(len(self._hosts))
         orders = (order for size in range(1, len(indices) + 1) for order in permutations(indices, size))
-        bounds = sorted((self._bound(order), order) for order in orders if self._is_candidate(order))
+        possible = (order for order in orders if self._is_candidate(order) and self._uses_nodes_once(order))
+        bounds = sorted((self._bound(order), order) for order in possible)
         for bound, order in bounds:
             if bound >= self._limit():
                 return
             if self._estimate(order) < self._limit():
                 yield order
+
+    def _uses_nodes_once(self, order: Sequence[int]) -> bool:
+        nodes = [node for index in order for node in self._hosts[index].nodes]
+        return len(set(nodes)) == len(nodes)
 
     # --- exactly --------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.balanced_cuts import balanced_cuts
 from meshinfer.planning.cost import IN_FLIGHT
+from meshinfer.planning.exact_cuts import with_exact_cuts
 from meshinfer.planning.fastest_cuts import with_headroom
 from meshinfer.planning.fewest_nodes import cycles
 from meshinfer.planning.measured import link_rates
@@ -90,7 +91,7 @@ def fewest_nodes_first(problem: Problem) -> list[tuple[tuple[StageHost, ...], tu
     larger = found[len(best) :][:2]
     count = MAX_PLANS if not best or len(best[0].order) <= LONG_PIPELINE_STAGES else LONG_PIPELINE_PLANS
     if best and len(best[0].order) == 1:
-        best.sort(key=lambda cycle: (cycle.cost, -problem.nodes[cycle.order[0]].memory_free_bytes, cycle.order))
+        best.sort(key=lambda cycle: (cycle.cost, -problem.capacity(cycle.order[0]).free_bytes, cycle.order))
     chosen: list[tuple[tuple[StageHost, ...], tuple[int, ...]]] = []
     for cycle in best[: count - len(larger)] + larger:
         cuts = balanced_cuts([problem.capacity(index) for index in cycle.order], problem.bounds)
@@ -107,7 +108,7 @@ def hop_nanoseconds(topology: Topology, source: NodeId, target: NodeId) -> int:
 
 def _ranked(problem: Problem, found: Sequence[Pipeline]) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
     """Stages and cuts of the first of `found`, with the most free memory, and of the best single nodes."""
-    if not found:
+    if not (found := with_exact_cuts(problem, found)):
         return []
     count = LONG_PIPELINE_PLANS if len(found[0].stages) > LONG_PIPELINE_STAGES else MAX_PLANS
     alone = [pipeline for pipeline in found if len(pipeline.stages) == 1][:2]
@@ -121,7 +122,7 @@ def _ranked(problem: Problem, found: Sequence[Pipeline]) -> list[tuple[tuple[Sta
 
 def _with_headroom(problem: Problem, pipeline: Pipeline) -> Pipeline:
     """The same stages with the equally fast cuts that leave the most memory free."""
-    if len(pipeline.stages) == 1:
+    if len(pipeline.stages) == 1 or any(map(problem.has_levels, pipeline.stages)):
         return pipeline
     capacities = [problem.capacity(stage.nodes[0]) for stage in pipeline.stages]
     bounds = problem.bounds

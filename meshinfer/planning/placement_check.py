@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise, permutations
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
-from meshinfer.planning import preview_texts
+from meshinfer.planning import engine_texts, preview_texts
 from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
+from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engines_of, offers
 from meshinfer.planning.groups import same_floats
+from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_kv_format
@@ -24,13 +26,15 @@ from meshinfer.planning.prediction import HopAt, Prediction, StageAt, predict
 from meshinfer.planning.problem import Problem, memory_in_turn, slowest_link, strategy_of
 from meshinfer.planning.snapshots import with_snapshots
 from meshinfer.planning.stage_hosts import StageHost
+from meshinfer.planning.stage_speeds import llama_stage
 from meshinfer.planning.stored_layers import holds, missing_layers
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat, largest_format
-from meshinfer.topology.placement import DIRECT, Placement
+from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Offload, Placement, Seat
 
 
 def validate_placement(
@@ -69,17 +73,13 @@ def validate_placement(
     leaving = [node for node in nodes if node.takes_nothing]
     if leaving:
         return refuse("nodes", preview_texts.are_leaving(topology, leaving))
-    if unable := [node for node in nodes if placement.engine not in node.engines]:
-        return refuse("build", preview_texts.without_engine(topology, placement.engine, unable))
-    if lacking := [node for node in nodes if not card.runs_with(node.extras)]:
-        return refuse("build", preview_texts.without_extra(topology, card, lacking))
+    if refused := _engine_refusal(placement, topology, card, prefill_chunk_tokens):
+        return refuse(refused.constraint, refused.explanation)
     without = [node for node in nodes if not holds(node, card)]
     if without and (not may_fetch or missing_layers(topology.nodes, card)):
         return refuse("model", preview_texts.without_files(topology, card, without))
-    bounds = boundaries(card)
-    illegal = [seat.start for seat in placement.seats if seat.start not in bounds]
-    if illegal:
-        return refuse("cut", preview_texts.illegal_cuts(card, illegal, bounds))
+    if why := _illegal_cut(card, placement):
+        return refuse("cut", why)
     degrees = {seat.ranks for seat in placement.seats if seat.ranks > 1}
     if degrees and not degrees <= set(card.tensor_degrees):
         return refuse("tensor", preview_texts.illegal_degrees(card, sorted(degrees)))
@@ -103,7 +103,81 @@ def validate_placement(
         return refuse("tensor", preview_texts.other_strategy(placement.strategy, actual), memory)
     if why := preview_texts.no_channel(topology, placement):
         return replace(refuse("build", why, memory), prediction=prediction)
-    return plan_from(topology, placement, memory, prediction, "requested placement")
+    found = plan_from(topology, placement, memory, prediction, "requested placement")
+    return _with_disk_cost(found, topology, card, workload, prefill_chunk_tokens)
+
+
+def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> list[Refusal]:
+    """Why some of `nodes` cannot run the model with any of `engines`."""
+    current = [node for node in nodes if can_read(node, card)]
+    offering = {node.node_id for node in current if any(offers(node, engine) for engine in engines)}
+    reasons: list[tuple[str, Callable[[Sequence[NodeCard]], str], list[NodeCard]]] = [
+        (
+            "engine",
+            partial(engine_texts.without_engines, topology, card, engines),
+            [node for node in current if node.node_id not in offering],
+        ),
+        (
+            "build",
+            partial(preview_texts.without_extra, topology, card),
+            [node for node in current if node.node_id in offering and not card.runs_with(node.extras)],
+        ),
+        (
+            "engine",
+            partial(engine_texts.cannot_read_gguf, topology, card),
+            [node for node in nodes if not can_read(node, card)],
+        ),
+    ]
+    return [
+        preview_texts.refusal(constraint, why(unfit), [node.node_id for node in unfit])
+        for constraint, why, unfit in reasons
+        if unfit
+    ]
+
+
+def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> Refusal | None:
+    """Why an engine or a device of the placement cannot run its seat."""
+    refused = partial(preview_texts.refusal, "engine")
+    for engine in placement.engines:
+        nodes = [topology.by_id[seat.node_id] for seat in placement.seats if placement.engine_of(seat) == engine]
+        if engine not in BOTH:
+            return preview_texts.refusal("build", preview_texts.without_engine(topology, engine, nodes))
+        if engine not in engines_of(card):
+            return refused(engine_texts.no_engine(card, engine, do="Use a placement from a new preview."))
+        if unable := unable_nodes(topology, card, (engine,), nodes):
+            return unable[0]
+    if placement.forced_engine and placement.engines != (placement.forced_engine,):
+        return refused(f"The placement forces the engine {placement.forced_engine}, but a seat has another.")
+    if placement.engines == MLX_ALONE:
+        return None
+    if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
+        return refused(why)
+    needs = LlamaNeeds(card, placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format)
+    seats = (seat for seat in placement.seats if placement.engine_of(seat) == LLAMA_ENGINE)
+    reasons = (engine_texts.unusable_devices(topology, topology.by_id[seat.node_id], seat, needs) for seat in seats)
+    return next((refused(why) for why in reasons if why), None)
+
+
+def _illegal_cut(card: ModelCard, placement: Placement) -> str:
+    if card.engines:
+        return engine_texts.illegal_engine_cut(card, placement)
+    bounds = boundaries(card)
+    illegal = [seat.start for seat in placement.seats if seat.start not in bounds]
+    return preview_texts.illegal_cuts(card, illegal, bounds) if illegal else ""
+
+
+def _with_disk_cost(plan: Plan, topology: Topology, card: ModelCard, workload: Workload, chunk_tokens: int) -> Plan:
+    """`plan` with `on_disk`, by a comparison with the same experts in RAM."""
+    if not any(seat.disk_bytes for seat in plan.memory):
+        return plan
+
+    def in_ram(seat: Seat) -> Seat:
+        layers = max(seat.offload.cpu_expert_layers, seat.offload.disk_expert_layers)
+        return replace(seat, offload=Offload(seat.offload.gpus, layers))
+
+    placement = replace(plan.placement, seats=tuple(map(in_ram, plan.placement.seats)))
+    rate = predict_placement(placement, topology, card, workload, chunk_tokens).tokens_per_second_alone
+    return replace(plan, on_disk=engine_texts.experts_on_disk(topology, plan, rate))
 
 
 def predict_placement(
@@ -123,6 +197,9 @@ def predict_placement(
     for stage in placement.stages:
         seats = [placement.seats[index] for index in stage]
         nodes = [topology.by_id[seat.node_id] for seat in seats]
+        if placement.engine_of(seats[0]) == LLAMA_ENGINE:
+            stages.append(llama_stage(nodes[0], card, placement, seats[0]))
+            continue
         ranks = [seat.node_id for seat in seats]
         inner, assumed = None, ""
         if len(ranks) > 1:
@@ -179,7 +256,8 @@ def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[i
     prediction = predict_placement(
         placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens
     )
-    return plan_from(problem.topology, placement, memory, prediction, "")
+    found = plan_from(problem.topology, placement, memory, prediction, "")
+    return _with_disk_cost(found, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens)
 
 
 def plan_from(

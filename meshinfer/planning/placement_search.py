@@ -64,7 +64,8 @@ def quickest(problem: Problem) -> list[Pipeline]:
     """Pipelines, best first, with the best order of each set of nodes."""
     best: dict[int, Pipeline] = {}
     for pool in pools(problem):
-        for pipeline in _search(problem, [problem.host(index) for index in pool], is_exact=len(pool) <= EXACT_NODES):
+        hosts = [host for index in pool for host in problem.hosts(index)]
+        for pipeline in _search(problem, hosts, is_exact=_is_small(len(pool), len(hosts))):
             _keep(best, pipeline)
     return _best_first(best.values())
 
@@ -77,9 +78,15 @@ def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]], *, may_be
     indices: Sequence[int] = range(len(problem.nodes))
     if len(indices) > POOL:
         indices = sorted({index for order in orders for index in order})
-    start = tuple(map(indices.index, orders[0]))
-    is_exact = may_be_exact and len(indices) <= EXACT_NODES
-    return _best_first(_search(problem, [problem.host(index) for index in indices], is_exact=is_exact, near=start))
+    hosts = [host for index in indices for host in problem.hosts(index)]
+    start = tuple(hosts.index(problem.host(index)) for index in orders[0])
+    is_exact = may_be_exact and _is_small(len(indices), len(hosts))
+    return _best_first(_search(problem, hosts, is_exact=is_exact, near=start))
+
+
+def _is_small(nodes: int, hosts: int) -> bool:
+    """Whether the exact search runs. Nodes with several levels (`seat_choice`) take as long as tensor groups."""
+    return nodes <= (EXACT_NODES if hosts == nodes else EXACT_GROUP_NODES)
 
 
 def quickest_with_groups(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Annotated, Any
 
 from meshinfer.base.bounds import at_least, finite, sized
@@ -12,13 +12,25 @@ from meshinfer.base.wire_ids import WireModelId, WireNodeId
 from meshinfer.planning.downloads import Fetch, HubDownload
 from meshinfer.planning.prediction import Prediction
 from meshinfer.topology.card import Count
+from meshinfer.topology.devices import MAIN_POOL, PoolId
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
 
 
 @dataclass(frozen=True, slots=True)
+class PoolMemory:
+    """Memory that one seat needs in one pool of its node (`topology.devices`), and what is free there."""
+
+    pool: PoolId
+    name: Annotated[str, sized(0, 128)]
+    """For display: `RAM`, or the name of a GPU."""
+    need_bytes: Annotated[int, at_least(0)]
+    free_bytes: Annotated[int, at_least(0)]
+
+
+@dataclass(frozen=True, slots=True)
 class SeatMemory:
-    """Memory that one seat needs on its node, and what the node has free."""
+    """Memory that one seat needs on its node, and what the node has free: in all pools that the seat uses together."""
 
     node_id: WireNodeId
     weight_bytes: Annotated[int, at_least(0)]
@@ -36,6 +48,15 @@ class SeatMemory:
     """The part of `cache_bytes` for snapshots."""
     kv_format: KvFormat = "f32"
     """That of the placement, unless the node or the model knows no KV formats."""
+    pools: Annotated[tuple[PoolMemory, ...], sized(0, 32)] = ()
+    """Of a seat of llama.cpp, the main pool first. Empty: all is in the main pool."""
+    disk_bytes: Annotated[int, at_least(0)] = 0
+    """Experts that stay on the disk. They are not in `weight_bytes`."""
+
+    @property
+    def needs(self) -> dict[str, int]:
+        """The need in each pool."""
+        return {each.pool: each.need_bytes for each in self.pools} or {MAIN_POOL: self.need_bytes}
 
     @property
     def need_bytes(self) -> int:
@@ -43,7 +64,7 @@ class SeatMemory:
 
     @property
     def shortfall_bytes(self) -> int:
-        return max(0, self.need_bytes - self.free_bytes)
+        return sum(max(0, each.need_bytes - each.free_bytes) for each in self.pools or (self,))
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +85,8 @@ class Plan:
     """Predicted times, term by term."""
     fetches: Annotated[tuple[Fetch, ...], sized(0, 256)] = ()
     """What its nodes have to fetch from other nodes first. Only in previews."""
+    on_disk: Annotated[str, sized(0, 512)] = ""
+    """Which experts stay on the disk, and what that costs. Empty if none do."""
 
     @property
     def objective_seconds(self) -> float:
@@ -80,7 +103,7 @@ class Refusal:
     channel: ChannelKind
     nodes: Annotated[tuple[WireNodeId, ...], sized(0, 256)]
     constraint: Annotated[str, sized(0, 64)]
-    """The violated constraint: `memory`, `cut`, `model`, `context`, `nodes`, `layers`, `tensor` or `build`."""
+    """The violated constraint: `memory`, `cut`, `model`, `context`, `nodes`, `layers`, `tensor`, `engine` or `build`."""
     explanation: Annotated[str, sized(0, 2048)]
     memory: Annotated[tuple[SeatMemory, ...], sized(0, 256)] = ()
     """Memory that each seat needs and that its node has free. Empty if a refusal does not depend on it."""
@@ -111,7 +134,7 @@ class LostInstance:
     """Empty for a plan."""
     model_id: WireModelId
     need_bytes: Annotated[int, at_least(0)]
-    """Memory that it needs on the other nodes. 0: that does not matter, since its files would be lost."""
+    """Memory that it needs on the other nodes. 0: that does not matter, since its files or its engine would be lost."""
     free_bytes: Annotated[int, at_least(0)]
     """Memory that the other nodes have free, that of this instance included."""
     explanation: Annotated[str, sized(0, 512)]
@@ -180,6 +203,7 @@ def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:
             "free_bytes": seat.free_bytes,
             "shortfall_bytes": seat.shortfall_bytes,
             "summary": f"needs {format_bytes(seat.need_bytes)}, has {format_bytes(seat.free_bytes)} free",
+            **({"pools": [asdict(each) for each in seat.pools], "disk_bytes": seat.disk_bytes} if seat.pools else {}),
         }
         for seat in memory
     ]

@@ -18,6 +18,8 @@ use of memory. Further rules:
 - With `kv_cache="auto"`, the KV cache has 8 bits only if there is no plan with the default format.
 - Stages leave room for snapshots, unless the model then does not fit, or J falls by more than `cost.HYSTERESIS` without them.
 - The last stage leaves room for the model's MTP head under the same conditions, if that takes no further node.
+- MLX runs every seat, unless J falls by more than `cost.HYSTERESIS` with llama.cpp (`engine_choice`, `seat_choice`).
+- Experts stay on the disk only if the operator allows it and the model does not fit otherwise.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
 - Memory that a node's card reports as promised counts as used. To repair or replace an instance, the caller passes a
   topology in which the memory of its seats is free.
@@ -38,11 +40,13 @@ from math import fsum
 from operator import attrgetter
 from typing import get_args
 
-from meshinfer.planning import preview_texts
+from meshinfer.planning import engine_texts, preview_texts
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.engine_choice import as_if_llama_everywhere, best_engines, with_advice
+from meshinfer.planning.engines import MLX_ALONE, Engines, combinations, engines_of, engines_on, on_engines
 from meshinfer.planning.groups import groups
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, with_usable
 from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.mtp import is_head_worth_it
 from meshinfer.planning.pipelines import MAX_PLANS, best_together, fewest_nodes_first, quickest_pipelines
@@ -51,6 +55,7 @@ from meshinfer.planning.placement_check import (
     exact_only_nodes,
     plan_of,
     predict_placement,
+    unable_nodes,
     validate_placement,
 )
 from meshinfer.planning.placement_search import Pipeline, quickest_with_groups
@@ -70,12 +75,14 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, RING, Placement
+from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, RING, Placement
 
 __all__ = ["plan", "predict_placement", "seat_memory", "validate_placement"]
 
 SLOWER_SUMS = 0.5
 """Share by which the all-reduces of a tensor group may take longer than predicted. Links are measured by their median."""
+_SearchTerms = tuple[Workload, Constraints, bool, int, Placement | None, Engines]
+"""The arguments of `_search` between the card and the snapshots."""
 
 
 def plan(
@@ -126,8 +133,55 @@ def plan(
     if constraints.activations == "auto":
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
-    topology = _limited(topology, constraints)
+    terms = may_fetch, prefill_chunk_tokens, running
+    search = partial(_with_best_engines, card, workload, *terms)
+    return _on_disk_if_needed(search, _limited(topology, constraints), card, constraints)
+
+
+def _with_best_engines(
+    card: ModelCard,
+    workload: Workload,
+    may_fetch: bool,
+    prefill_chunk_tokens: int,
+    running: Placement | None,
+    topology: Topology,
+    constraints: Constraints,
+) -> Preview:
+    """`plan` for one KV format and one encoding of activations."""
+    if not (tried := combinations(card, topology.nodes, constraints.engine)):
+        return Preview((), (preview_texts.refusal("engine", engine_texts.no_engine(card, constraints.engine)),))
+    if tried != [MLX_ALONE] and (
+        why := engine_texts.beyond_llama(card, workload.concurrency, constraints.strategy, constraints.channel)
+    ):
+        if MLX_ALONE not in tried:
+            return Preview((), (preview_texts.refusal("engine", why),))
+        tried = [MLX_ALONE]
     terms = workload, constraints, may_fetch, prefill_chunk_tokens, running
+    previews = [_with_head_if_worth_it(topology, on_engines(card, each), (*terms, each)) for each in tried]
+    return best_engines(topology, previews)
+
+
+def _on_disk_if_needed(
+    search: Callable[[Topology, Constraints], Preview], topology: Topology, card: ModelCard, constraints: Constraints
+) -> Preview:
+    """The plans with all weights in memory. If there are none: those with experts on the disk, or a hint at them."""
+    in_memory = search(topology, replace(constraints, disk_experts=constraints.disk_experts and "last"))
+    can_help = LLAMA_ENGINE in engines_of(card) and any(layer.experts for layer in card.layers)
+    if in_memory.plans or not can_help or constraints.disk_experts == "last":
+        return in_memory
+    on_disk = search(topology, replace(constraints, disk_experts="now"))
+    if constraints.disk_experts and on_disk.plans:
+        return on_disk
+    if on_disk.plans:
+        return with_advice(in_memory, engine_texts.disk_would_help(on_disk.plans[0]))
+    installed = as_if_llama_everywhere(topology)
+    found = () if installed is topology else search(installed, replace(constraints, disk_experts="now")).plans
+    if found and found[0].on_disk:
+        return with_advice(in_memory, engine_texts.disk_needs_llama(topology, found[0]))
+    return in_memory
+
+
+def _with_head_if_worth_it(topology: Topology, card: ModelCard, terms: _SearchTerms) -> Preview:
     headless = replace(card, mtp=None)
     if card.mtp is None or not any(node.uses_mtp for node in topology.nodes):
         return _with_snapshots_if_possible(partial(_search, topology, headless, *terms), card)
@@ -162,13 +216,16 @@ def _search(
     may_fetch: bool,
     prefill_chunk_tokens: int,
     running: Placement | None,
+    engines: Engines,
     snapshots: int,
 ) -> Preview:
-    """`plan` for one encoding of activations, with room for this number of snapshots in every stage."""
-    nodes, refusals = _eligible(topology, card, constraints, may_fetch)
+    """`plan` for one encoding of activations and one set of engines, with room for this number of snapshots in every stage."""
+    nodes, refusals = _eligible(topology, card, constraints, may_fetch, engines)
     if not nodes:
         return Preview((), tuple(refusals))
-    problem = Problem(topology, card, workload, constraints, nodes, prefill_chunk_tokens, snapshots=snapshots)
+    problem = Problem(
+        topology, card, workload, constraints, nodes, prefill_chunk_tokens, snapshots=snapshots, engines=engines
+    )
     too_small = [too_small_alone(problem, node) for node in too_small_nodes(problem)[:MAX_REFUSALS_PER_NODE]]
     # If the operator has set the layers, `fit` has nothing left to choose, so J decides.
     # A pipeline is not faster over MLX's ring, so only a user chooses that (`_with_groups`).
@@ -182,27 +239,35 @@ def _search(
     pipelines = [(problem, plan_of(problem, *each)) for each in chosen]
     if workload.objective == "throughput":
         pipelines = best_together(pipelines)
-    with_groups = _with_groups(problem, constraints)
+    # With several pools, a range within one that fits may itself not fit, since layers are not divided between GPUs.
+    pipelines = [each for each in pipelines if not any(seat.shortfall_bytes for seat in each[1].memory)]
+    with_groups = _with_groups(problem, constraints) if engines == MLX_ALONE else []
     if not with_groups and only_groups:
         why = preview_texts.refusal("tensor", preview_texts.no_groups(topology, card, constraints, nodes))
         asked = replace(why, strategy=constraints.strategy or "tensor", channel=constraints.channel or DIRECT)
         return Preview((), (asked, *refusals, *too_small))
-    if not chosen and not with_groups:
+    if not pipelines and not with_groups:
         if constraints.layers:
             why = preview_texts.refusal("layers", preview_texts.layers_cannot_be(topology, card, constraints))
         elif len(problem.bounds) == 2:
             fitting = fitting_context(problem)
-            why = preview_texts.cannot_be_cut(
-                topology, card, [seat for each in too_small for seat in each.memory], fitting
-            )
+            alone = [seat for each in too_small for seat in each.memory]
+            why = preview_texts.cannot_be_cut(topology, card, alone, fitting, engine_texts.why_whole(card, engines))
         else:
             why = mesh_too_small(problem)
-        return Preview((), (why, *refusals, *too_small))
-    if not with_groups and (why_none := preview_texts.unasked_groups(topology, card, constraints, workload, nodes)):
+        # An error shows only the first refusal.
+        advice = " ".join(each.explanation for each in refusals if each.constraint == "engine")
+        return with_advice(Preview((), (why, *refusals, *too_small)), advice)
+    may_group = not with_groups and engines == MLX_ALONE
+    if may_group and (why_none := preview_texts.unasked_groups(topology, card, constraints, workload, nodes)):
         refusals.append(replace(preview_texts.refusal("tensor", why_none), strategy="tensor"))
     plans = _best_first([each for _, each in pipelines], with_groups)
     if running and constraints.kv_cache not in {"", running.kv_cache}:
         running = None
+    if running and constraints.engine and running.engines != (constraints.engine,):
+        running = None
+    if len(problem.bounds) == 2 and len(topology.nodes) > 1 and (why_whole := engine_texts.why_whole(card, engines)):
+        refusals.append(preview_texts.refusal("cut", engine_texts.runs_whole(card, why_whole)))
     kept = running and _kept(running, plans, topology, card, workload, prefill_chunk_tokens)
     if kept:
         plans = [kept, *(each for each in plans if each.placement != kept.placement)][:MAX_PLANS]
@@ -218,19 +283,19 @@ def _search(
 
 
 def _limited(topology: Topology, constraints: Constraints) -> Topology:
-    """`topology` with the memory of the nodes reduced to the operator's limits."""
+    """`topology` with each pool of the nodes reduced to the operator's limits."""
     limits = dict(constraints.memory_limits)
     if not limits:
         return topology
-    cards = [
-        replace(node, memory_usable_bytes=min(node.memory_usable_bytes, limits.get(node.node_id, 2**63 - 1)))
-        for node in topology.nodes
-    ]
-    return Topology.of(cards, topology.links)
+
+    def limited(node: NodeCard) -> NodeCard:
+        return with_usable(node, lambda _, usable: min(usable, limits.get(node.node_id, usable)))
+
+    return Topology.of(map(limited, topology.nodes), topology.links)
 
 
 def _eligible(
-    topology: Topology, card: ModelCard, constraints: Constraints, may_fetch: bool
+    topology: Topology, card: ModelCard, constraints: Constraints, may_fetch: bool, engines: Engines
 ) -> tuple[list[NodeCard], list[Refusal]]:
     """The nodes that may take part, sorted by id, and refusals that say why others may not."""
     refusals: list[Refusal] = []
@@ -249,13 +314,11 @@ def _eligible(
         for node in topology.nodes
         if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
     ]
-    unable = [node for node in allowed if DEFAULT_ENGINE not in node.engines]
-    lacking = [node for node in allowed if DEFAULT_ENGINE in node.engines and not card.runs_with(node.extras)]
-    able = [node for node in allowed if DEFAULT_ENGINE in node.engines and card.runs_with(node.extras)]
+    able = [node for node in allowed if engines_on(node, card, engines)]
     staying = [node for node in able if not node.takes_nothing]
     without = [node for node in staying if not may_fetch and not holds(node, card)]
-    leave_out(unable, "build", partial(preview_texts.without_engine, topology, DEFAULT_ENGINE))
-    leave_out(lacking, "build", partial(preview_texts.without_extra, topology, card))
+    if len(able) < len(allowed):
+        refusals += unable_nodes(topology, card, engines, allowed)
     leave_out(without, "model", partial(preview_texts.without_files, topology, card))
     leave_out([node for node in able if node.takes_nothing], "nodes", partial(preview_texts.are_leaving, topology))
 

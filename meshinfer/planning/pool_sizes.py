@@ -10,15 +10,19 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from meshinfer.planning.cut_points import boundaries, furthest
+from meshinfer.planning.engines import Engines, combinations, engines_on, on_engines
+from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.planning.workload import Workload
+from meshinfer.planning.offloads import Offloads
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
+from meshinfer.topology.placement import LLAMA_ENGINE
 
 HEADROOM_TOKENS = 256
 """Space for the response that a session should have when it starts. A longer response grows the pool later."""
@@ -29,6 +33,7 @@ GROWTH = 2
 pauses the instance's sessions more often."""
 LONGEST_CONTEXT = 2**20
 """The limit for models whose config names none."""
+_ANY = Constraints()
 
 
 def context_limit(card: ModelCard) -> int:
@@ -65,13 +70,18 @@ def with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
 
 
 def longest_context(
-    card: ModelCard, nodes: Iterable[NodeCard], prefill_chunk_tokens: int, kv_format: KvFormat = DEFAULT_KV_FORMAT
+    card: ModelCard,
+    nodes: Iterable[NodeCard],
+    prefill_chunk_tokens: int,
+    kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
 ) -> int:
     """The longest single conversation that the free memory of `nodes` holds, up to the model's limit. 0: none."""
-    largest_first = sorted(nodes, key=lambda node: -node.memory_free_bytes)[: card.layer_count]
+    able = (node for node in nodes if engines_on(node, card))
+    largest_first = sorted(able, key=lambda node: -node.memory_free_bytes)[: card.layer_count]
     limit = context_limit(card)
     above = Workload(limit + CONTEXT_STEP, 1)
-    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens, kv_format))
+    return min(limit, context_that_fits(card, above, largest_first, prefill_chunk_tokens, kv_format, constraints))
 
 
 def context_that_fits(
@@ -80,6 +90,7 @@ def context_that_fits(
     nodes: Sequence[NodeCard],
     prefill_chunk_tokens: int,
     kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
 ) -> int:
     """Longest context below that of `workload` with which `nodes`, in this order, hold the model. 0: none.
 
@@ -89,7 +100,7 @@ def context_that_fits(
 
     def is_too_long(steps: int) -> bool:
         return not fits_in_order(
-            card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens, kv_format
+            card, steps * CONTEXT_STEP, workload.concurrency, nodes, prefill_chunk_tokens, kv_format, constraints
         )
 
     shorter = range(1, -(-workload.context_tokens // CONTEXT_STEP))
@@ -103,11 +114,11 @@ def fits_in_order(
     nodes: Sequence[NodeCard],
     prefill_chunk_tokens: int,
     kv_format: KvFormat = DEFAULT_KV_FORMAT,
+    constraints: Constraints = _ANY,
 ) -> bool:
     """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
-    not.
+    not. Of `constraints`, only the engine and experts on the disk count.
     """
-    bounds = boundaries(card)
 
     @cache
     def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:
@@ -119,9 +130,24 @@ def fits_in_order(
             prefill_chunk_tokens,
         )
 
-    reached = 0
-    for node in nodes:
+    @cache
+    def llama_needs() -> LlamaNeeds:
+        return LlamaNeeds(card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
+
+    def furthest_end(node: NodeCard, engine: str, bounds: Sequence[int], start: int) -> int:
+        if engine == LLAMA_ENGINE:
+            fits = partial(
+                Offloads(llama_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
+            )
+            return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
         own = needs(node.arithmetic, node.kv_format_for(kv_format))
-        capacity = NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes)
-        reached = furthest(capacity, bounds)[reached]
-    return reached == len(bounds) - 1
+        return furthest(NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes), bounds)[start]
+
+    def fits_with(engines: Engines) -> bool:
+        bounds, reached = boundaries(on_engines(card, engines)), 0
+        for node in nodes:
+            ends = [furthest_end(node, engine, bounds, reached) for engine in engines_on(node, card, engines)]
+            reached = max(ends, default=reached)
+        return reached == len(bounds) - 1
+
+    return any(map(fits_with, combinations(card, nodes, constraints.engine)))

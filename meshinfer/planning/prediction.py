@@ -17,6 +17,7 @@ from meshinfer.planning import cost
 from meshinfer.planning.cost import ModelWork, Rate, Seconds, SpeedSummary, StageSpeed, Tokens
 from meshinfer.planning.measured import LinkRates, NodeRates
 from meshinfer.planning.workload import Objective, Workload
+from meshinfer.topology.speed import NodeSpeed
 
 Words = Annotated[str, sized(0, 256)]
 
@@ -32,7 +33,7 @@ class StageTerms:
     overhead_seconds: Seconds
     chunk_seconds: Seconds
     stream_bytes_per_second: Rate
-    """Rate of its slowest node, as is the next one."""
+    """Rate of its slowest node or device, as is the next one."""
     flops_per_second: Rate
     assumed: Words = ""
     """Which of the speeds were not measured. Empty if all were."""
@@ -92,6 +93,27 @@ class StageAt:
     sum_seconds: float
     work: ModelWork
     in_ring: bool = False
+    runs: tuple[cost.DeviceRun, ...] = ()
+
+    @property
+    def speed(self) -> StageSpeed:
+        return StageSpeed(
+            self.start,
+            self.end,
+            tuple(rates.layers for rates in self.rates),
+            self.inner,
+            work=self.work,
+            sum_seconds=self.sum_seconds,
+            in_ring=self.in_ring,
+            heads=tuple(rates.head for rates in self.rates),
+            runs=self.runs,
+        )
+
+    @property
+    def layer_speeds(self) -> list[NodeSpeed]:
+        """Those of its nodes, or of the devices that compute its layers and experts."""
+        on_devices = [speed for run in self.runs for speed in (run.speed, run.experts) if speed]
+        return on_devices or [rates.layers for rates in self.rates]
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,22 +126,9 @@ class HopAt:
 def predict(stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload, chunk_tokens: int) -> Prediction:
     """Predict the times of `stages` in pipeline order. `hops` connect each to the next, and the last to the first."""
     prompt, output = workload.typical
-    cost_stages = [
-        StageSpeed(
-            each.start,
-            each.end,
-            tuple(rates.layers for rates in each.rates),
-            each.inner,
-            work=each.work,
-            sum_seconds=each.sum_seconds,
-            in_ring=each.in_ring,
-            heads=tuple(rates.head for rates in each.rates),
-        )
-        for each in stages
-    ]
     times = cost.predict(
         stages[0].work,
-        cost_stages,
+        [each.speed for each in stages],
         [hop.rates.speed for hop in hops],
         prompt_tokens=prompt,
         output_tokens=output,
@@ -139,8 +148,8 @@ def predict(stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload
                 link_seconds=time.link_seconds,
                 overhead_seconds=time.overhead_seconds,
                 chunk_seconds=chunk,
-                stream_bytes_per_second=min(rates.layers.stream_bytes_per_second for rates in each.rates),
-                flops_per_second=min(rates.layers.flops_per_second for rates in each.rates),
+                stream_bytes_per_second=min(speed.stream_bytes_per_second for speed in each.layer_speeds),
+                flops_per_second=min(speed.flops_per_second for speed in each.layer_speeds),
                 assumed=next((r.assumed for r in each.rates if r.assumed), each.inner_assumed)[:256],
             )
             for each, time, chunk in zip(stages, times.stages, times.chunk_seconds, strict=True)

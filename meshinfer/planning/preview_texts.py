@@ -142,6 +142,7 @@ def _restricting_options(constraints: Constraints) -> str:
     options = (
         ("strategy", constraints.strategy),
         ("channel", "direct" if constraints.channel == DIRECT else constraints.channel),
+        ("engine", constraints.engine),
         ("layers", "…" if constraints.layers else ""),
     )
     given = [f"--{option} {value}" for option, value in options if value]
@@ -187,7 +188,7 @@ def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:
         return f"needs {abs(more)} {'more' if more > 0 else 'fewer'} node{'s' if abs(more) > 1 else ''}: {links}"
     if prediction.objective != "fit" and other.objective_seconds > choice.objective_seconds * (1 + 1e-9):
         nodes = f"{more:+d} node{'s' if abs(more) > 1 else ''}, " if more else ""
-        return f"slower: {_takes(other.prediction, choice.prediction)}; {nodes}{prediction.tokens_per_second_alone:.3g} tokens/s alone, {links}"
+        return f"slower: {takes(other.prediction, choice.prediction)}; {nodes}{prediction.tokens_per_second_alone:.3g} tokens/s alone, {links}"
     if len(other.memory) == len(choice.memory) == 1:
         here, there = other.memory[0], choice.memory[0]
         if format_bytes(here.free_bytes) == format_bytes(there.free_bytes):
@@ -209,10 +210,10 @@ def other_encoding(choice: Plan, other: Plan) -> str:
     encoding = other.placement.activations
     how = "exact activations" if encoding == "exact" else f"activations as {encoding}"
     verdict = "; the gain is too small" if other.objective_seconds < choice.objective_seconds else ""
-    return _clip(f"with {how} {_takes(other.prediction, choice.prediction)}{verdict}", 512)
+    return _clip(f"with {how} {takes(other.prediction, choice.prediction)}{verdict}", 512)
 
 
-def _takes(other: Prediction | None, chosen: Prediction | None) -> str:
+def takes(other: Prediction | None, chosen: Prediction | None) -> str:
     """`a request takes 5 s instead of 4 s`."""
     assert other is not None
     assert chosen is not None
@@ -228,7 +229,7 @@ def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: P
     slower = with_it.objective_seconds / without.objective_seconds - 1 if without.objective_seconds else 0.0
     verdict = f"{slower:.2%} slower" if slower > 0 else "not faster"
     text = (
-        f"{name(topology, node.node_id)} would not help: with it {_takes(with_it, without)} "
+        f"{name(topology, node.node_id)} would not help: with it {takes(with_it, without)} "
         f"({verdict}; {with_it.tokens_per_second_alone:.3g} instead of {without.tokens_per_second_alone:.3g} tokens/s "
         f"alone)"
     )
@@ -323,11 +324,11 @@ def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[No
         return "MLX's own channels connect several nodes, and there is only one."
     if channel == JACCL:
         return (
-            f"{names(topology, node_ids)} {_verb(node_ids, 'reports', 'report')} no RDMA over Thunderbolt. It needs Macs with macOS 26.2 on which "
+            f"{names(topology, node_ids)} {verb(node_ids, 'reports', 'report')} no RDMA over Thunderbolt. It needs Macs with macOS 26.2 on which "
             f"`rdma_ctl enable` was run, with the Thunderbolt Bridge off and a subnet for each cable, and agents that "
             f"were then started with --trust-lan."
         )
-    allow = _verb(node_ids, "does not allow it", "do not allow it")
+    allow = verb(node_ids, "does not allow it", "do not allow it")
     return (
         f"MLX's ring is not encrypted, and {names(topology, node_ids)} {allow}. Start the agent there with --trust-lan if "
         f"you trust everyone in this network, or use direct channels."
@@ -381,8 +382,8 @@ def _fetching(topology: Topology, card: ModelCard, each: Plan) -> str:
     fetching = {
         seat.node_id: None for seat in each.placement.seats if not stores_seat(topology.by_id[seat.node_id], card, seat)
     }
-    verb = _verb(fetching, "fetches", "fetch")
-    return f"; {names(topology, list(fetching))} {verb} the files first" if fetching else ""
+    fetch = verb(fetching, "fetches", "fetch")
+    return f"; {names(topology, list(fetching))} {fetch} the files first" if fetching else ""
 
 
 # --- memory -------------------------------------------------------------------------------------
@@ -394,7 +395,7 @@ def too_small(topology: Topology, card: ModelCard, node: NodeCard, memory: tuple
     return refusal(
         "memory",
         f"{name(topology, node.node_id)} alone: {card.model_id} needs {_parts(memory)}; "
-        f"{format_bytes(seat.free_bytes)} are free, {format_bytes(seat.shortfall_bytes)} short.",
+        f"{format_bytes(seat.free_bytes)} are free, {format_bytes(seat.shortfall_bytes)} short{_short_pools(seat)}.",
         (node.node_id,),
         memory,
     )
@@ -407,16 +408,16 @@ def mesh_too_small(
     memory: Sequence[SeatMemory],
     nodes: Sequence[NodeCard],
     fitting_context: int,
+    free_bytes: Sequence[int] = (),
 ) -> str:
     """Why all nodes together cannot hold the model.
 
-    `memory` is that of the most balanced cut, `nodes` are all that may take part.
+    `memory` is that of the most balanced cut, `nodes` are all that may take part, with `free_bytes` if not only in their main pools.
     """
     need = sum(seat.need_bytes for seat in memory)
-    free = sum(node.memory_free_bytes for node in nodes)
-    shown = ", ".join(
-        f"{name(topology, node.node_id)} {format_bytes(node.memory_free_bytes)}" for node in nodes[:NAMED_NODES]
-    )
+    sizes = free_bytes or [node.memory_free_bytes for node in nodes]
+    free, named = sum(sizes), zip(nodes[:NAMED_NODES], sizes, strict=False)
+    shown = ", ".join(f"{name(topology, node.node_id)} {format_bytes(size)}" for node, size in named)
     more = f" and {len(nodes) - NAMED_NODES} more" if len(nodes) > NAMED_NODES else ""
     worst = max(memory, key=lambda seat: (seat.shortfall_bytes, seat.node_id))
     # This explains why 358 MiB do not fit into 3 × 200 MiB.
@@ -438,14 +439,16 @@ def mesh_too_small(
     )
 
 
-def cannot_be_cut(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory], fitting_context: int) -> Refusal:
+def cannot_be_cut(
+    topology: Topology, card: ModelCard, alone: Sequence[SeatMemory], fitting_context: int, why: str = ""
+) -> Refusal:
     """Refusal of a model that cannot be cut and fits on no single node.
 
     `alone` has the memory of the whole model on each node, largest first.
     """
-    seat = alone[0]
+    seat, so = alone[0], f", because {why}. So" if why else ", so"
     text = (
-        f"{card.model_id} cannot be cut into stages, so one node must hold all of it: {_parts((seat,))}; the largest, "
+        f"{card.model_id} cannot be cut into stages{so} one node must hold all of it: {_parts((seat,))}; the largest, "
         f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. "
         f"{_less_context(fitting_context)}Free memory there, or lower --context or --concurrency."
     )
@@ -471,10 +474,16 @@ def seats_too_large(topology: Topology, memory: Sequence[SeatMemory]) -> str:
     short = [seat for seat in memory if seat.shortfall_bytes]
     listed = "; ".join(
         f"{name(topology, seat.node_id)} needs {_parts((seat,))} and has {format_bytes(seat.free_bytes)} free, "
-        f"{format_bytes(seat.shortfall_bytes)} short"
+        f"{format_bytes(seat.shortfall_bytes)} short{_short_pools(seat)}"
         for seat in short[:NAMED_NODES]
     )
     return f"{listed}. Give these nodes fewer layers, or lower --context or --concurrency."
+
+
+def _short_pools(seat: SeatMemory) -> str:
+    """` in RAM`: which of the seat's pools are too small, if it has several."""
+    short = [each.name for each in seat.pools if each.need_bytes > each.free_bytes]
+    return f" in {' and '.join(short)}" if short and len(seat.pools) > 1 else ""
 
 
 def _parts(memory: Sequence[SeatMemory]) -> str:
@@ -499,14 +508,14 @@ def _parts(memory: Sequence[SeatMemory]) -> str:
 def not_alive(topology: Topology, node_ids: Sequence[NodeId]) -> str:
     """Nodes that the operator or a placement names are not in the mesh."""
     return (
-        f"{names(topology, node_ids)} {_verb(node_ids, 'is', 'are')} not in the mesh now. "
+        f"{names(topology, node_ids)} {verb(node_ids, 'is', 'are')} not in the mesh now. "
         f"`meshinfer status` shows the {len(topology.nodes)} live nodes."
     )
 
 
 def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
     """Nodes are leaving, so they cannot take part."""
-    are_leaving = _verb(nodes, "is leaving the mesh and accepts", "are leaving the mesh and accept")
+    are_leaving = verb(nodes, "is leaving the mesh and accepts", "are leaving the mesh and accept")
     return f"{names(topology, [node.node_id for node in nodes])} {are_leaving} no new layers."
 
 
@@ -519,7 +528,7 @@ def without_extra(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]
     """Nodes lack the optional extra that the model needs."""
     lacking = [node.node_id for node in nodes]
     return (
-        f"{card.model_id} needs the extra {card.extra}, which {names(topology, lacking)} {_verb(lacking, 'lacks', 'lack')}. "
+        f"{card.model_id} needs the extra {card.extra}, which {names(topology, lacking)} {verb(lacking, 'lacks', 'lack')}. "
         f"Run `meshinfer extras install {card.extra}` there."
     )
 
@@ -548,7 +557,7 @@ def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[in
     if missing and missing[0] != (0, card.layer_count):
         return layers_lost(card.model_id, missing)
     others = [node.node_id for node in topology.nodes if any(held.model_id == card.model_id for held in node.models)]
-    other = f" ({names(topology, others)} {_verb(others, 'holds', 'hold')} another revision)" if others else ""
+    other = f" ({names(topology, others)} {verb(others, 'holds', 'hold')} another revision)" if others else ""
     return (
         f"No live node holds the files of {card.model_id} with digest {card.digest[:16]}{other}. "
         f"Run `meshinfer models pull {card.model_id}` on a node with enough disk space."
@@ -558,7 +567,7 @@ def nobody_holds(card: ModelCard, topology: Topology, missing: Sequence[tuple[in
 def without_files(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
     """Nodes do not have the model's files, or have others."""
     return (
-        f"{names(topology, [node.node_id for node in nodes])} {_verb(nodes, 'does', 'do')} not hold the files of "
+        f"{names(topology, [node.node_id for node in nodes])} {verb(nodes, 'does', 'do')} not hold the files of "
         f"{card.model_id} with digest {card.digest[:16]}. Run `meshinfer models pull {card.model_id}` there."
     )
 
@@ -582,7 +591,7 @@ def illegal_cuts(card: ModelCard, illegal: Sequence[int], bounds: Sequence[int])
 
 def exact_only(topology: Topology, nodes: Sequence[NodeId]) -> str:
     """These nodes do not support encoded activations."""
-    can = _verb(nodes, "knows", "know")
+    can = verb(nodes, "knows", "know")
     return f"{names(topology, nodes)} {can} only exact activations. Update meshinfer there, or leave out --activations."
 
 
@@ -591,7 +600,7 @@ def other_strategy(strategy: str, actual: str) -> str:
     return f"These seats form a {actual} placement, not a {strategy} one."
 
 
-def _verb(subjects: Sized, singular: str, plural: str) -> str:
+def verb(subjects: Sized, singular: str, plural: str) -> str:
     return singular if len(subjects) == 1 else plural
 
 

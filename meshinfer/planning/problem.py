@@ -15,11 +15,15 @@ from meshinfer.base.ids import NodeId
 from meshinfer.planning.all_reduce import sum_seconds
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.downloads import fetch_rates
+from meshinfer.planning.engines import MLX_ALONE, Engines, engines_on
+from meshinfer.planning.llama_memory import ARITHMETIC, LlamaNeeds
 from meshinfer.planning.measured import LinkRates, link_rates, node_rates
-from meshinfer.planning.memory import NodeCapacity, seat_memory
+from meshinfer.planning.memory import NodeCapacity, beside, seat_memory
 from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.objective import slowest_link_pair
 from meshinfer.planning.plan import SeatMemory
+from meshinfer.planning.rows import IMPOSSIBLE
+from meshinfer.planning.seat_choice import NodeEngines
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
 from meshinfer.planning.stored_layers import has_some, holds
 from meshinfer.planning.workload import Constraints, Workload
@@ -28,7 +32,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
-from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Seat, Strategy
+from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, ChannelKind, Placement, Seat, Strategy
 from meshinfer.topology.speed import LinkSpeed
 
 
@@ -39,12 +43,13 @@ class Problem:
         topology: all live nodes.
         card: the model.
         workload: the memory to reserve and the requests to optimise for.
-        constraints: only `layers`, `strategy`, `activations` and `kv_cache` are used here.
+        constraints: those that leave out nodes are not used here.
         nodes: the nodes that may take part, sorted by id.
         prefill_chunk_tokens: as in the nodes' settings.
         channel: for the all-reduce of tensor groups; also of a pipeline over MLX's ring.
         micro_batches: number of micro-batches in flight for which J is computed.
         snapshots: number of snapshots for which every stage leaves room.
+        engines: those that seats may have. `card` has their cut points, and each node runs one of them.
     """
 
     def __init__(
@@ -58,7 +63,10 @@ class Problem:
         channel: ChannelKind = DIRECT,
         micro_batches: int = 1,
         snapshots: int = 0,
+        engines: Engines = MLX_ALONE,
     ) -> None:
+        self.engines = engines
+        self.allows_disk = constraints.disk_experts == "now"
         self.topology = topology
         self.card = card
         self.workload = workload
@@ -75,11 +83,13 @@ class Problem:
         self.stage_hosts = StageHosts(card, workload, *terms)
         self.terms = self.stage_hosts.terms
         self.strategy = constraints.strategy
-        self._constraints = constraints
+        self.constraints = constraints
         self.channel: ChannelKind = channel
         self._layers = dict(constraints.layers)
         self._traits: dict[int, NodeTraits] = {}
-        self._hosts: dict[int, StageHost] = {}
+        self._hosts: dict[int, tuple[StageHost, ...]] = {}
+        self._choices: dict[int, NodeEngines | None] = {}
+        self._micro_batches = micro_batches
         self._links: dict[tuple[int, int], LinkRates] = {}
         self._hops: dict[tuple[int, int, Arithmetic], int] = {}
 
@@ -92,8 +102,8 @@ class Problem:
         return self._varied(self.channel, micro_batches)
 
     def _varied(self, channel: ChannelKind, micro_batches: int) -> Problem:
-        given = self.topology, self.card, self.workload, self._constraints, self.nodes, self.prefill_chunk_tokens
-        varied = Problem(*given, channel, micro_batches, self._snapshots)
+        given = self.topology, self.card, self.workload, self.constraints, self.nodes, self.prefill_chunk_tokens
+        varied = Problem(*given, channel, micro_batches, self._snapshots, self.engines)
         # Neither nodes nor links depend on what varies.
         varied._traits, varied._links = self._traits, self._links
         return varied
@@ -123,13 +133,56 @@ class Problem:
         return self._traits[index]
 
     def capacity(self, index: int) -> NodeCapacity:
-        return self.stage_hosts.capacity(self.traits(index))
+        choices = self.choices(index)
+        return choices.capacity if choices else self.stage_hosts.capacity(self.traits(index))
 
     def host(self, index: int) -> StageHost:
-        """The node as a stage."""
+        """The node as a stage, with all its memory."""
+        return self.hosts(index)[-1]
+
+    def hosts(self, index: int) -> tuple[StageHost, ...]:
+        """The node as a stage: one host, or its levels (`seat_choice`)."""
         if index not in self._hosts:
-            self._hosts[index] = self.stage_hosts.node(self.traits(index))
+            choices = self.choices(index)
+            # Each halving about doubles the hosts, and the time of a search grows faster than their number.
+            halvings = sum(len(self.nodes) <= most for most in (16, 8, 4))
+            self._hosts[index] = choices.hosts(halvings) if choices else (self.stage_hosts.node(self.traits(index)),)
         return self._hosts[index]
+
+    def has_levels(self, stage: StageHost) -> bool:
+        """Whether the costs of this host are only approximate."""
+        return len(self.hosts(stage.nodes[0])) > 1
+
+    def stage_cost(self, index: int, start: int, end: int) -> tuple[int, int]:
+        """The exact `StageHost.cost` and `chunk_cost` of these blocks on a node. IMPOSSIBLE if it cannot take them."""
+        host, choices = self.host(index), self.choices(index)
+        if not host.allows(start, end):
+            return IMPOSSIBLE, 0
+        if choices is None:
+            return host.cost(start, end), host.chunk_cost(start, end)
+        chosen = choices.choice(start, end)
+        return (chosen.cost, chosen.chunk_cost) if chosen else (IMPOSSIBLE, 0)
+
+    def choices(self, index: int) -> NodeEngines | None:
+        """The node's engines and devices. None if it has only MLX."""
+        if self.engines == MLX_ALONE:
+            return None
+        if index not in self._choices:
+            node, self._choices[index] = self.nodes[index], None
+            if LLAMA_ENGINE in (own := engines_on(node, self.card, self.engines)):
+                given = node, self.traits(index), self._llama_needs, self.stage_hosts, self._by_layer
+                self._choices[index] = NodeEngines(*given, has_mlx=DEFAULT_ENGINE in own, allows_disk=self.allows_disk)
+        return self._choices[index]
+
+    @cached_property
+    def _llama_needs(self) -> LlamaNeeds:
+        pool = self.workload.context_tokens, self.workload.concurrency
+        return LlamaNeeds(self.card, *pool, self.prefill_chunk_tokens, self.kv_format, self._snapshots)
+
+    @cached_property
+    def _by_layer(self) -> StageHosts:
+        terms = self.prefill_chunk_tokens, self.activations, self._micro_batches
+        return StageHosts(self.card, self.workload, range(self.card.layer_count + 1), *terms)
 
     def group(self, members: Sequence[int]) -> StageHost:
         """These nodes as a tensor group."""
@@ -186,16 +239,25 @@ class Problem:
 
     def _arithmetic(self, stage: StageHost) -> Arithmetic:
         """A stage sends float32 activations if any of its engines computes in float32."""
+        if stage.engine == LLAMA_ENGINE:
+            return ARITHMETIC
         return max(self.nodes[index].arithmetic for index in stage.nodes)
 
     # --- placements -----------------------------------------------------------------------------
 
+    def seat(self, index: int, start: int, end: int, rank: int = 0, ranks: int = 1) -> Seat:
+        """The node's seat for these blocks, with its engine and devices."""
+        seat = Seat(self.nodes[index].node_id, self.bounds[start], self.bounds[end], rank, ranks)
+        if (choices := self.choices(index)) is None:
+            return seat
+        engine, offload = choices.engine_and_offload(start, end)
+        return seat if engine == DEFAULT_ENGINE else replace(seat, engine=engine, offload=offload)
+
     def placement(self, stages: Sequence[StageHost], positions: Sequence[int]) -> Placement:
         """The placement with these stages, cut at `positions`."""
-        layers = [self.bounds[position] for position in positions]
         seats = [
-            Seat(self.nodes[index].node_id, start, end, rank, len(stage.nodes))
-            for stage, start, end in zip(stages, layers[:-1], layers[1:], strict=True)
+            self.seat(index, start, end, rank, len(stage.nodes))
+            for stage, start, end in zip(stages, positions[:-1], positions[1:], strict=True)
             for rank, index in enumerate(stage.nodes)
         ]
         strategy = strategy_of([stage.nodes for stage in stages])
@@ -212,6 +274,8 @@ class Problem:
             activations=self.activations if len(stages) > 1 else "exact",
             snapshots=self._snapshots,
             kv_cache=self._kv_cache,
+            forced_engine=self.constraints.engine,
+            allows_disk_experts=bool(self.constraints.disk_experts),
         )
 
 
@@ -227,12 +291,11 @@ def memory_in_turn(
 ) -> tuple[SeatMemory, ...]:
     """Memory of each seat. If a node has several seats, each sees the memory that the earlier ones leave."""
     by_id = {node.node_id: node for node in nodes}
-    free = {node.node_id: node.memory_free_bytes for node in nodes}
     out: list[SeatMemory] = []
     for index, seat in enumerate(placement.seats):
         memory = seat_memory(card, placement, index, by_id[seat.node_id], prefill_chunk_tokens)
-        memory = replace(memory, free_bytes=free[seat.node_id])
-        free[seat.node_id] = max(0, free[seat.node_id] - memory.need_bytes)
+        if len(placement.node_ids) < len(placement.seats):
+            by_id[seat.node_id] = beside(by_id[seat.node_id], memory)
         out.append(memory)
     return tuple(out)
 

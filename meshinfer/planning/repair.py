@@ -13,7 +13,7 @@ The layers of a warm seat are in memory. So a placement that keeps all warm seat
 are loaded, and any other placement would load more. A lost seat goes to a node with the files of its layers if there is
 one: first to the node that had it (after a crash of its runner, the files are in the page cache and a spare process is
 waiting), else to the one with the least link time. Every candidate passes the planner's checks of memory and cut
-points.
+points. A lost seat gets the engine and the devices that suit its new node, unless a user forced the engine.
 """
 
 from __future__ import annotations
@@ -23,13 +23,16 @@ from dataclasses import replace
 from itertools import islice, product
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.engines import cut_points, engines_on, on_engines
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory
 from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
+from meshinfer.planning.problem import Problem
 from meshinfer.planning.stored_layers import stores_seat
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, Placement, Seat
 from meshinfer.topology.seat_channels import node_hops, seat_channels
 
 MAX_TRIED = 256
@@ -75,6 +78,8 @@ def repairs(
             seats = list(old.seats)
             for index, node in zip(replaced, nodes, strict=True):
                 seats[index] = replace(seats[index], node_id=node)
+            if card.engines:
+                seats = _with_engines(replace(old, seats=tuple(seats)), replaced, topology, card, prefill_chunk_tokens)
             placement = replace(old, seats=tuple(seats), channel=DIRECT, draft=draft_of(card))
             if uses_any(placement, broken):
                 continue
@@ -91,6 +96,38 @@ def repairs(
                 found.append((rank, verdict))
     found.sort(key=lambda scored: scored[0])
     return tuple(plan for _, plan in found)
+
+
+def _with_engines(
+    placement: Placement, replaced: Sequence[int], topology: Topology, card: ModelCard, chunk_tokens: int
+) -> list[Seat]:
+    """The placement's seats, with engine and devices chosen again for the `replaced` ones, where their new nodes allow any."""
+    seats = list(placement.seats)
+    if placement.strategy != "pipeline":
+        return seats
+    workload, constraints = Workload(placement.context_tokens, placement.concurrency), Constraints.like(placement)
+    settled = [index for index in range(len(seats)) if index not in replaced]
+    for index in replaced:
+        seat, node = seats[index], topology.by_id[seats[index].node_id]
+        so_far = replace(placement, seats=tuple(seats), snapshots=0)
+        for other in settled:
+            if seats[other].node_id == seat.node_id:
+                node = beside(node, seat_memory(card, so_far, other, node, chunk_tokens))
+        engines = tuple(
+            engine
+            for engine in engines_on(node, card)
+            if placement.forced_engine in {"", engine}
+            and (card.mixes_engines or all(so_far.engine_of(seats[other]) == engine for other in settled))
+            and {seat.start, seat.end} <= {0, card.layer_count, *cut_points(card, (engine,))}
+        )
+        if engines:
+            derived = on_engines(card, engines)
+            problem = Problem(topology, derived, workload, constraints, [node], chunk_tokens, engines=engines)
+            chosen = problem.seat(0, problem.bounds.index(seat.start), problem.bounds.index(seat.end))
+            engine = chosen.engine or DEFAULT_ENGINE
+            seats[index] = replace(chosen, engine="" if engine == placement.engine else engine)
+        settled.append(index)
+    return seats
 
 
 def broken_hops(old: Placement, topology: Topology) -> frozenset[Hop]:

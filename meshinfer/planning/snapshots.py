@@ -15,9 +15,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.llama_memory import ram_pool
 from meshinfer.planning.memory import seat_memory
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
 
 USUAL_SNAPSHOTS = 3
@@ -37,14 +39,17 @@ def with_snapshots(
     if not card.needs_snapshots:
         return replace(placement, snapshots=0) if placement.snapshots else placement
     by_id, with_one = {node.node_id: node for node in nodes}, replace(placement, snapshots=1)
-    need, pool, one = Counter[NodeId](), Counter[NodeId](), Counter[NodeId]()
+    need, pool, one = (Counter[tuple[NodeId, str]]() for _ in range(3))
     for index, seat in enumerate(placement.seats):
         memory = seat_memory(card, with_one, index, by_id[seat.node_id], prefill_chunk_tokens)
-        one[seat.node_id] += memory.snapshot_bytes
-        pool[seat.node_id] += memory.cache_bytes - memory.snapshot_bytes
-        need[seat.node_id] += memory.need_bytes - memory.snapshot_bytes
+        # llama.cpp keeps snapshots in the RAM, wherever its layers are.
+        key = seat.node_id, (ram_pool(by_id[seat.node_id]) if memory.pools else None) or MAIN_POOL
+        one[key] += memory.snapshot_bytes
+        pool[key] += memory.cache_bytes - memory.snapshot_bytes
+        need.update({(seat.node_id, name): size for name, size in memory.needs.items()})
+        need[key] -= memory.snapshot_bytes
     count = SNAPSHOTS_PER_SLOT * (placement.concurrency + 1)
-    for node_id, size in (+one).items():
-        spare = max(0, by_id[node_id].memory_free_bytes - need[node_id])
-        count = min(count, spare // size, max(USUAL_SNAPSHOTS, min(spare // 2, pool[node_id]) // size))
+    for key, size in (+one).items():
+        spare = max(0, by_id[key[0]].free_bytes(key[1]) - need[key])
+        count = min(count, spare // size, max(USUAL_SNAPSHOTS, min(spare // 2, pool[key]) // size))
     return replace(placement, snapshots=count)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, permutations
 from operator import sub
 
@@ -24,6 +25,7 @@ from meshinfer.planning.cost import (
     layer_prefill_seconds,
     step_to_ranks_seconds,
     sum_seconds_of,
+    with_experts_seconds,
 )
 from meshinfer.planning.cut_points import furthest
 from meshinfer.planning.measured import NodeRates
@@ -35,6 +37,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.kv_format import KvFormat, largest_format
+from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 
 REQUESTS_PER_MOVE = 100
@@ -69,6 +72,8 @@ class StageHost:
     """For each position, the furthest end of a stage that starts there; the position itself if none fits. Ascending."""
     soonest: tuple[int, ...]
     """For each position, the nearest allowed end of a stage that starts there. Ascending."""
+    engine: str = DEFAULT_ENGINE
+    """The engine whose times these are."""
 
     @property
     def most_blocks(self) -> int:
@@ -116,6 +121,8 @@ class NodeTraits:
     layers: int = 0
     """Number of layers that the operator has set for it. 0: any."""
     kv_format: KvFormat = "f32"
+    experts: NodeSpeed | None = None
+    """The speed of experts that are not on the device of their layer."""
 
 
 class StageHosts:
@@ -176,6 +183,10 @@ class StageHosts:
         """This node as a host."""
         return self._make([traits], None)
 
+    def times(self, traits: NodeTraits) -> StageHost:
+        """This node as a host with unlimited memory."""
+        return self._timed([traits], None)
+
     def group(
         self, ranks: Sequence[NodeTraits], inner: LinkSpeed, in_engine: float | None = None, *, in_ring: bool = False
     ) -> StageHost:
@@ -194,12 +205,31 @@ class StageHosts:
     def _make(
         self, ranks: Sequence[NodeTraits], inner: LinkSpeed | None, in_engine: float = 0.0, *, in_ring: bool = False
     ) -> StageHost:
+        reach = [self._furthest(traits, len(ranks)) for traits in ranks]
+        latest = reach[0] if len(ranks) == 1 else tuple(min(ends) for ends in zip(*reach, strict=True))
+        host = self._timed(ranks, inner, in_engine, in_ring=in_ring, latest=latest)
+        if wanted := {traits.layers for traits in ranks if traits.layers}:
+            host = with_layer_count(host, wanted.pop(), self.bounds)
+        # The ranks of a group have the same layers, so they cannot have different numbers of them.
+        return replace(host, latest=tuple(range(len(self.bounds)))) if wanted else host
+
+    def _timed(
+        self,
+        ranks: Sequence[NodeTraits],
+        inner: LinkSpeed | None,
+        in_engine: float = 0.0,
+        *,
+        in_ring: bool = False,
+        latest: tuple[int, ...] = (),
+    ) -> StageHost:
         terms, bounds = self.terms, self.bounds
         speeds = tuple(traits.rates.layers for traits in ranks)
         # A group with one engine that computes in float32 sends float32.
         kv_format = largest_format(traits.kv_format for traits in ranks)
         work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
-        chunk, run = self._prefix_sums(work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks))
+        chunk, run = self._prefix_sums(
+            work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks), ranks[0].experts
+        )
         stage = StageSpeed(0, len(work.layers), speeds, inner, heads=tuple(traits.rates.head for traits in ranks))
         overhead = picoseconds(max(speed.step_overhead_seconds for speed in speeds))
         embedding_chunk, embedding_step = (
@@ -210,13 +240,6 @@ class StageHosts:
         head = picoseconds(head_seconds(work, stage, terms.batch))
         if terms.further_steps:
             chunk = (*chunk[:-1], chunk[-1] + terms.at_bottleneck(0, head))  # the last block is in the last stage
-        reach = [self._furthest(traits, len(ranks)) for traits in ranks]
-        latest = reach[0] if len(ranks) == 1 else tuple(min(ends) for ends in zip(*reach, strict=True))
-        soonest = tuple(range(1, len(bounds) + 1))
-        if wanted := {traits.layers for traits in ranks if traits.layers}:
-            latest, soonest = _fixed_ends(wanted.pop(), latest, bounds)
-        if wanted:  # the ranks of a group have the same layers, so they cannot have different numbers of them
-            latest = tuple(range(len(bounds)))
         return StageHost(
             nodes=tuple(traits.index for traits in ranks),
             members=sum(1 << traits.index for traits in ranks),
@@ -227,8 +250,8 @@ class StageHosts:
             last_once=terms.steps * head,
             chunk_once=terms.at_bottleneck(overhead, overhead),
             first_chunk_once=terms.at_bottleneck(embedding_chunk, embedding_step),
-            latest=latest,
-            soonest=soonest,
+            latest=latest or (len(bounds) - 1,) * len(bounds),
+            soonest=tuple(range(1, len(bounds) + 1)),
         )
 
     def _prefix_sums(
@@ -238,9 +261,10 @@ class StageHosts:
         inner: LinkSpeed | None,
         all_reduce: tuple[float, bool],
         seconds_per_byte: float,
+        experts: NodeSpeed | None,
     ) -> tuple[tuple[int, ...], ...]:
         """(`StageHost.chunk`, `StageHost.run`): prefix sums over the blocks."""
-        key = (id(work), speeds, inner, all_reduce, seconds_per_byte)
+        key = (id(work), speeds, inner, all_reduce, seconds_per_byte, experts)
         if key in self._tables:
             return self._tables[key]
         terms, share = self.terms, 1 / len(speeds)
@@ -251,18 +275,16 @@ class StageHosts:
                 2 * picoseconds(in_engine + all_reduce_seconds(len(speeds), tokens * size, inner, in_ring=in_ring))
                 for tokens in (terms.batch, terms.chunk_tokens)
             )
+        decode = partial(layer_decode_seconds, batch=terms.batch, context=terms.context, share=share)
+        prefill = partial(layer_prefill_seconds, chunk=terms.chunk_tokens, context=terms.chunk_context, share=share)
         costs: dict[int, tuple[int, int, int]] = {}
         layers: list[tuple[int, int]] = []
         for layer in work.layers:
             # Equal layers share one object, so each is computed once.
             if id(layer) not in costs:
-                step = reduce_step + max(
-                    picoseconds(layer_decode_seconds(layer, speed, terms.batch, terms.context, share))
-                    for speed in speeds
-                )
-                chunk = reduce_chunk + max(
-                    picoseconds(layer_prefill_seconds(layer, speed, terms.chunk_tokens, terms.chunk_context, share))
-                    for speed in speeds
+                step, chunk = (
+                    reduce + max(picoseconds(with_experts_seconds(seconds, layer, speed, experts)) for speed in speeds)
+                    for reduce, seconds in ((reduce_step, decode), (reduce_chunk, prefill))
                 )
                 weights = layer.dense_bytes + layer.experts * layer.expert_bytes
                 fetching = picoseconds(weights * seconds_per_byte)
@@ -277,11 +299,11 @@ class StageHosts:
         return self._tables[key]
 
 
-def _fixed_ends(layers: int, latest: Sequence[int], bounds: Sequence[int]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """(latest, soonest) ends of stages with exactly this number of layers, where cut points and memory allow them."""
+def with_layer_count(host: StageHost, layers: int, bounds: Sequence[int]) -> StageHost:
+    """The host, limited to stages with exactly this number of layers, where cut points and memory allow them."""
     index = {layer: position for position, layer in enumerate(bounds)}
     ends = [index.get(layer + layers, position) for position, layer in enumerate(bounds)]
-    fitting = [end if end <= latest[start] else start for start, end in enumerate(ends)]
+    fitting = [end if end <= host.latest[start] else start for start, end in enumerate(ends)]
     # The searches need ascending ends. A start that allows no end gets a latest end before its soonest.
     rising = list(accumulate(fitting, max))
     soonest = [0] * len(bounds)
@@ -289,7 +311,7 @@ def _fixed_ends(layers: int, latest: Sequence[int], bounds: Sequence[int]) -> tu
     for start in range(len(bounds) - 1, -1, -1):
         following = fitting[start] if fitting[start] > start else following
         soonest[start] = following
-    return tuple(rising), tuple(soonest)
+    return replace(host, latest=tuple(rising), soonest=tuple(soonest))
 
 
 def _seconds_per_byte(ranks: Sequence[NodeTraits]) -> float:

@@ -11,6 +11,7 @@ from meshinfer.base.units import format_bytes
 from meshinfer.planning import preview_texts
 from meshinfer.planning.balanced_cuts import balanced_cuts
 from meshinfer.planning.downloads import Fetch, fetches
+from meshinfer.planning.exact_cuts import with_exact_cuts
 from meshinfer.planning.fastest_cuts import cuts_near
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.placement_check import predict_placement
@@ -47,6 +48,8 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     assert chosen.prediction is not None
     # With one more node, the bottleneck can only fall. If the node does not help, it stays about the same.
     position = {bound: place for place, bound in enumerate(problem.bounds)}
+    if any(seat.start not in position for seat in chosen.placement.seats):  # it is running, with another engine
+        return ()
     ends = [(position[seat.start], position[seat.end]) for seat in chosen.placement.seats]
     level = float(max(host.chunk_cost(*each) for host, each in zip(order, ends, strict=True)))
     weight = problem.terms.bottleneck_weight
@@ -59,8 +62,8 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
             cuts = cuts_near(orders[place], hops, slowest, weight, level)
             if cuts is not None and (best is None or cuts.cost < best.cuts.cost):
                 best = Pipeline(orders[place], cuts)
-        if best is not None:
-            placement = problem.placement(best.stages, best.cuts.positions)
+        for each in with_exact_cuts(problem, [best] if best else []):
+            placement = problem.placement(each.stages, each.cuts.positions)
             with_it = predict_placement(
                 placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens
             )
@@ -75,7 +78,7 @@ def too_small_alone(problem: Problem, node: NodeCard) -> Refusal:
 
 def mesh_too_small(problem: Problem) -> Refusal:
     """Refusal with what each node lacks, if the model is split over all nodes that can hold at least one block."""
-    nodes = _by_free_memory(problem.nodes)
+    nodes = _by_free_memory(problem, problem.nodes)
     chosen = [node for node in nodes if problem.host(problem.index_of[node.node_id]).most_blocks] or nodes[:1]
     chosen = chosen[: min(len(problem.bounds) - 1, MAX_REFUSALS_PER_NODE)]
     capacities = [problem.capacity(problem.index_of[node.node_id]) for node in chosen]
@@ -83,22 +86,25 @@ def mesh_too_small(problem: Problem) -> Refusal:
     assert cuts is not None, "there are at most as many nodes as blocks"
     memory = _memory_of(problem, chosen, cuts)
     fitting = fitting_context(problem)
-    text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting)
+    free = [_free_bytes(problem, node) for node in nodes]
+    text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting, free)
     refused = preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
     return replace(refused, fitting_context_tokens=fitting)
 
 
 def fitting_context(problem: Problem) -> int:
     # With a shorter context, nodes that cannot hold any block now may hold some. So all nodes count.
-    nodes = _by_free_memory(problem.nodes)[:MAX_REFUSALS_PER_NODE]
-    return context_that_fits(problem.card, problem.workload, nodes, problem.prefill_chunk_tokens, problem.kv_format)
+    nodes = _by_free_memory(problem, problem.nodes)[:MAX_REFUSALS_PER_NODE]
+    return context_that_fits(
+        problem.card, problem.workload, nodes, problem.prefill_chunk_tokens, problem.kv_format, problem.constraints
+    )
 
 
 def too_small_nodes(problem: Problem) -> list[NodeCard]:
     """Nodes that cannot hold the whole model, most free memory first."""
     layers = problem.card.layer_count
     small = [node for index, node in enumerate(problem.nodes) if not problem.capacity(index).fits(0, layers)]
-    return _by_free_memory(small)
+    return _by_free_memory(problem, small)
 
 
 def _hops(problem: Problem, stages: Sequence[StageHost]) -> int:
@@ -112,9 +118,14 @@ def _memory_of(problem: Problem, nodes: Sequence[NodeCard], cuts: Sequence[int])
     return memory_in_turn(problem.card, placement, nodes, problem.prefill_chunk_tokens)
 
 
-def _by_free_memory(nodes: Sequence[NodeCard]) -> list[NodeCard]:
+def _free_bytes(problem: Problem, node: NodeCard) -> int:
+    """In all pools that the problem's engines can use."""
+    return problem.capacity(problem.index_of[node.node_id]).free_bytes
+
+
+def _by_free_memory(problem: Problem, nodes: Sequence[NodeCard]) -> list[NodeCard]:
     """Sorted by free memory, largest first, then by id."""
-    return sorted(nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
+    return sorted(nodes, key=lambda node: (-_free_bytes(problem, node), node.node_id))
 
 
 # --- disk space -----------------------------------------------------------------------------------

@@ -67,6 +67,11 @@ class Constraints:
     kv_cache: Literal["", KvFormat, "auto"] = ""
     """The format of the KV cache. Empty: the default. `auto`: the default if that fits, else `q8`. Both accept a running
     placement with any format."""
+    engine: Annotated[str, sized(0, 32)] = ""
+    """Only this engine."""
+    disk_experts: Literal["", "last", "now"] = ""
+    """Whether experts may stay on the disk. `now`: if the model does not fit otherwise. `last`: not in this attempt; it becomes
+    `now` when smaller pools, evictions and 8 bits have not helped (`eviction.last_resorts`)."""
 
     def with_kv_choice(self, choice: KvChoice) -> Constraints:
         """With a user's choice. For `auto`, smaller pools and evictions are tried before 8 bits (`eviction.in_8_bits`)."""
@@ -75,6 +80,12 @@ class Constraints:
     @classmethod
     def like(cls, running: Placement) -> Constraints:
         """For a placement that replaces or supplements `running`: it may encode activations only if that one does, and has
-        its KV format.
+        its KV format, and what its user chose for engines and experts.
         """
-        return cls(activations="" if running.activations == "exact" else "auto", kv_cache=running.kv_cache)
+        uses_disk = any(seat.offload.disk_expert_layers for seat in running.seats)
+        return cls(
+            activations="" if running.activations == "exact" else "auto",
+            kv_cache=running.kv_cache,
+            engine=running.forced_engine,
+            disk_experts="now" if uses_disk else "last" if running.allows_disk_experts else "",
+        )

@@ -34,6 +34,20 @@ DEFAULT_ENGINE: Final = "mlx"
 LLAMA_ENGINE: Final = "llama"
 """llama.cpp. The only engine whose seats choose their devices."""
 
+
+def engine_title(engine: str) -> str:
+    """The name of an engine for people."""
+    return {DEFAULT_ENGINE: "MLX", LLAMA_ENGINE: "llama.cpp"}.get(engine, engine)
+
+
+def parse_engine_choice(text: str) -> str:
+    """The engine that a user names, or "" for `auto`. Raises BadInput for any other text."""
+    spellings = {"auto": "", DEFAULT_ENGINE: DEFAULT_ENGINE, LLAMA_ENGINE: LLAMA_ENGINE, "llama.cpp": LLAMA_ENGINE}
+    if (engine := spellings.get(text.strip().lower())) is None:
+        raise BadInput(f"{text[:32]!r} is not an engine", expected="auto, mlx or llama")
+    return engine
+
+
 # An upper bound for input: 1024 layers is four times the deepest published model.
 LayerIndex = Annotated[int, between(0, 1024)]
 MAX_SEATS = 256

@@ -647,8 +647,8 @@ def test_nodes_without_the_engine_take_no_part():
     ada, bea = node_card("ada"), replace(node_card("bea"), engines=("other",))
     preview = plan(mesh(ada, bea), LARGE, SMALL, ANYTHING)
     assert {each.placement.node_ids for each in preview.plans} == {(ada.node_id,)}
-    assert [each.explanation for each in preview.refusals if each.constraint == "build"] == [
-        "The engine mlx is not available on bea."
+    assert [each.explanation for each in preview.refusals if each.constraint == "engine"] == [
+        "The engine mlx is not available on bea. Restart meshinfer there with --engine auto."
     ]
     placement = preview.plans[0].placement
     other = replace(placement, engine="other")

@@ -71,7 +71,7 @@ from meshinfer.serving.placement.eviction import preview_first
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import parse_kv_choice
-from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy
+from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy, parse_engine_choice
 from meshinfer.wire.messages import Place
 
 MOST_SHOWN = 256
@@ -86,6 +86,8 @@ _PREVIEW_KEYS = frozenset(
         "fetches",
         "fitting_context_tokens",
         "kv_cache",
+        "devices",
+        "on_disk",
         "replace",
         "remember",
     )
@@ -114,6 +116,10 @@ class _PlaceOptions(BaseModel):
     """How stages send activations: less precision takes less time on slow links, and can change tokens."""
     kv_cache: Annotated[str, Field(max_length=32)] | None = None
     """Format of the KV cache: `f32`, `f16`, `q8` (also `q8_0`), or `auto`: `f16`, or `q8` if nothing fits otherwise."""
+    engine: Annotated[str, Field(max_length=32, json_schema_extra={"enum": ["auto", "mlx", "llama"]})] | None = None
+    """Only this engine: `mlx`, or `llama` for llama.cpp. `auto`: the planner chooses one for each seat by measurement."""
+    experts_on_disk: bool = False
+    """If a mixture of experts does not fit otherwise, let some experts stay memory-mapped on the disk. Needs llama.cpp."""
     channel: Literal["direct", ChannelKind] | None = None
     """Only placements over this channel: `direct` (the same as `libp2p`), or one of MLX's own, which are not
     encrypted."""
@@ -313,7 +319,8 @@ class ControlApi(Endpoints):
             workloads = [workload, *([] if options.concurrency else workload.with_fewer_sessions())]
         else:
             workloads = [workload] if options.concurrency else pool_sizes(workload, 1, workload.context_tokens)
-        is_fixed = replace(constraints, activations="", kv_cache="") != Constraints() or workload.objective != "latency"
+        of_nodes = replace(constraints, activations="", kv_cache="", engine="", disk_experts="")
+        is_fixed = of_nodes != Constraints() or workload.objective != "latency"
         return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
 
     async def _interpret(
@@ -342,7 +349,11 @@ class ControlApi(Endpoints):
         strategy, activations = options.strategy or "", options.activations or ""
         with as_parameter("kv_cache"):
             kv_cache = parse_kv_choice(options.kv_cache or self._usual_kv_cache(model_id, options.replace))
-        constraints = Constraints(nodes, exclude, layers, limits, strategy, activations, channel)
+        with as_parameter("engine"):
+            engine = parse_engine_choice(options.engine or "auto")
+        constraints = Constraints(nodes, exclude, layers, limits, strategy, activations, channel, engine=engine)
+        if options.experts_on_disk:
+            constraints = replace(constraints, disk_experts="last")
         return model_id, workload, constraints.with_kv_choice(kv_cache)
 
     def _usual_kv_cache(self, model_id: ModelId, replaces: bool) -> str:
@@ -382,6 +393,7 @@ def instance_to_json(instance: Instance) -> dict[str, Any]:
     seats: list[dict[str, Any]] = []
     for index, (seat, report) in enumerate(zip(instance.placement.seats, instance.reports, strict=True)):
         about: dict[str, Any] = {"seat_index": index, "node_id": seat.node_id, "start": seat.start, "end": seat.end}
+        about["engine"] = instance.placement.engine_of(seat)
         if report is None:
             about["state"] = "missing"
         else:
@@ -389,6 +401,7 @@ def instance_to_json(instance: Instance) -> dict[str, Any]:
                 "state": report.state,
                 "progress": report.progress,
                 "promised_bytes": report.promised_bytes,
+                "pool_bytes": dict(report.pool_bytes),
                 "resident_bytes": report.resident_bytes,
                 "peak_engine_bytes": report.peak_engine_bytes,
                 "peak_process_bytes": report.peak_process_bytes,

@@ -15,6 +15,7 @@ starve the others.
 A pinned model is never evicted, but its KV cache pool shrinks on the same seats.
 
 If nothing fits even without the other models, all is tried again with the KV cache in 8 bits, unless a user chose its format.
+Last, experts stay on the disk if a user has allowed it.
 """
 
 from __future__ import annotations
@@ -90,6 +91,15 @@ def in_8_bits(asks: Sequence[Place]) -> list[Place]:
     ]
 
 
+def last_resorts(asks: Sequence[Place]) -> list[Place]:
+    """What to try next if none of `asks` fits even after evictions: 8 bits, then experts on the disk. Empty after both."""
+    return in_8_bits(asks) or [
+        replace(ask, constraints=replace(ask.constraints, disk_experts="now"))
+        for ask in asks
+        if ask.placement is None and ask.constraints.disk_experts == "last"
+    ]
+
+
 async def preview_first(
     asks: Sequence[Place], preview_of: Callable[[Place], Awaitable[Preview]]
 ) -> tuple[Place, Preview]:
@@ -107,7 +117,7 @@ async def preview_first(
             return ask, preview
         previews.append((ask, preview))
     possible = [each for each in previews if each[1].plans]
-    if not possible and (smaller := in_8_bits(asks)):
+    if not possible and (smaller := last_resorts(asks)):
         return await preview_first(smaller, preview_of)
     return min(possible, key=lambda each: len(each[1].evicts), default=previews[sparing - 1])
 
@@ -143,13 +153,13 @@ class Eviction:
         try:
             return await self._place_first(asks, evicts, sparing)
         except NoRoom:
-            if not (smaller := in_8_bits(asks)) or not await self._lacks_memory(asks[-1]):
+            if not (smaller := last_resorts(asks)) or not await self._lacks_memory(asks[-1]):
                 raise
-        return await self._place_first(smaller, evicts, sparing)
+        return await self.place_first(smaller, evicts, sparing)
 
     async def _lacks_memory(self, ask: Place) -> bool:
-        """Whether `ask` does not fit even after all evictions, in a mesh where 8 bits can help."""
-        can_help = any(node.kv_formats for node in self._this_node.mesh.topology().nodes)
+        """Whether `ask` does not fit even after all evictions, in a mesh where `last_resorts` can help."""
+        can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
         return can_help and not await self._planner.fits(ask, self._evictable(ask.model_id))
 
     async def _place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None) -> Placed:
@@ -295,7 +305,7 @@ class Eviction:
             each
             for each in self._this_node.instances()
             if (each.placement.model_id != model_id or self._this_node.is_outdated(each))
-            and any(report and report.promised_bytes for report in each.reports)
+            and any(report and (report.promised_bytes or report.pool_bytes) for report in each.reports)
         ]
 
     async def _fewest(self, ask: Place, in_order: Sequence[Instance]) -> list[Instance] | None:

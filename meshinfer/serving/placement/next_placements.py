@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 
 import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.memory import with_room_for
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
 from meshinfer.planning.planner import plan, seat_memory, validate_placement
@@ -123,8 +123,7 @@ class NextPlacements:
         cards = dict(among.by_id)
         for index, seat in enumerate(placement.seats):
             if index not in lost and (node := cards.get(seat.node_id)):
-                held = node.memory_promised_bytes + seat_memory(card, placement, index, node, chunk).need_bytes
-                cards[seat.node_id] = replace(node, memory_usable_bytes=max(node.memory_usable_bytes, held))
+                cards[seat.node_id] = with_room_for(node, seat_memory(card, placement, index, node, chunk))
         among = Topology.of(cards.values(), among.links)
         return await self._this_node.in_thread(
             partial(repairs, placement, lost, among, card, prefill_chunk_tokens=chunk)
@@ -227,6 +226,14 @@ def satisfies(placement: Placement, ask: Place) -> bool:
     ):
         return False
     if ask.constraints.kv_cache not in {"", "auto", placement.kv_cache}:
+        return False
+    if ask.constraints.engine and placement.engines != (ask.constraints.engine,):
+        return False
+    # Later epochs follow what the placement says about a user's choices.
+    if ask.replaces and (
+        ask.constraints.engine not in {"", placement.forced_engine}
+        or (ask.constraints.disk_experts and not placement.allows_disk_experts)
+    ):
         return False
     nodes = set(placement.node_ids)
     allowed = nodes.isdisjoint(ask.constraints.exclude) and nodes <= set(ask.constraints.nodes or nodes)

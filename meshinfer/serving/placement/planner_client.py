@@ -7,7 +7,7 @@
            ◀─ placed ──
     origin waits until the instance is ready in its own view
 
-All origins derive the same order of planners for a model (`election`), so simultaneous requests reach the same planner.
+All origins derive the same order of planners for a model (`planners`), so simultaneous requests reach the same planner.
 If a planner does not answer, the origin asks the next one, and plans itself when its own turn comes.
 
 If the usual KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool that is
@@ -41,16 +41,17 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.planning.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse, sparing_count
 from meshinfer.serving.placement.failed_runners import LASTING_ERRORS
 from meshinfer.serving.placement.instance_choice import Begun, InstanceChoice
 from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
+from meshinfer.serving.placement.planners import planners
 from meshinfer.serving.placement.pool_growth import PoolGrowth
 from meshinfer.serving.placement.remembered_loads import RememberedLoads
 from meshinfer.serving.placement.repairs import HandOvers, Repairs
 from meshinfer.serving.reachability import while_within_reach, within_reach
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import PLACE, Place, Placed
 from meshinfer.wire.requests import NotReady, Waiting
@@ -223,7 +224,9 @@ class PlannerClient:
 
     async def place(self, ask: Place) -> Placed:
         """Have the elected planner place an instance. If it does not answer, ask the next one."""
-        order = elect(ask.model_id, within_reach(self._this_node) & self._this_node.staying())
+        among, draft = within_reach(self._this_node) & self._this_node.staying(), (ask.placement or ask.workload).draft
+        names_engine = LLAMA_ENGINE in (ask.placement.engines if ask.placement else (ask.constraints.engine,))
+        order = await planners(self._this_node, ask.model_id, among, draft, names_engine=names_engine)
         asked = encode(replace(ask, deleted_epoch=self._local_planner.deleted_epoch(ask.model_id)))
         for planner in order:
             if planner == self._this_node.node_id:

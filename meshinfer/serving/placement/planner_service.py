@@ -47,7 +47,6 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import AHEAD, Instance, report_of
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.next_placements import (
     WARM_STATES,
     Candidates,
@@ -55,6 +54,7 @@ from meshinfer.serving.placement.next_placements import (
     satisfies,
     with_memory_of,
 )
+from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
 from meshinfer.serving.seats.service import LEAVING, SeatService
 from meshinfer.serving.this_node import ThisNode
@@ -278,7 +278,7 @@ class PlannerService:
         holders = set(instance.placement.node_ids)
         live = self._this_node.mesh.topology().by_id.keys()
         connected = live & {self._this_node.node_id, *self._this_node.transport.peers()}
-        planner = elect(instance.placement.model_id, self._this_node.staying())[:1]
+        planner = possible_planners(self._this_node, instance.placement.model_id)
         freed, unconfirmed = await self._calls.tell_all(holders.union(connected, planner), DELETE, deletion)
         reported = {node: size for node, size in freed.items() if size or node in holders}
         return reported, tuple(node for node in unconfirmed if node in holders)

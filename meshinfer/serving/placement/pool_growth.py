@@ -20,6 +20,7 @@ from functools import partial, reduce
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.planning.engines import engines_on, free_for
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
@@ -54,27 +55,33 @@ class PoolGrowth:
         own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
         chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache
-        terms: tuple[ModelCard, set[NodeId], KvFormat] = card, fixed_on, chosen if chosen and chosen != "auto" else "q8"
+        kv_format: KvFormat = chosen if chosen and chosen != "auto" else "q8"
+        terms = card, fixed_on, kv_format, Constraints.like(own[0]) if own else Constraints()
         longest = await self._longest_beside(self._this_node.pinned() - {model_id}, *terms)
         longest = max([longest, *(each.pool_tokens for each in own)]) or await self._longest_beside((), *terms)
         return min(longest, context_limit(card)) or context_limit(card)
 
     async def _longest_beside(
-        self, kept: Collection[ModelId], card: ModelCard, only_on: Collection[NodeId], kv_format: KvFormat
+        self,
+        kept: Collection[ModelId],
+        card: ModelCard,
+        only_on: Collection[NodeId],
+        kv_format: KvFormat,
+        constraints: Constraints,
     ) -> int:
         """The longest context in the memory that the `kept` models leave."""
         freed = [each.instance_id for each in self._this_node.instances() if each.placement.model_id not in kept]
         nodes = [
             reduce(NodeCard.with_freed, freed, node)
             for node in self._this_node.mesh.topology().nodes
-            if not node.takes_nothing and card.runs_with(node.extras) and (not only_on or node.node_id in only_on)
+            if not node.takes_nothing and engines_on(node, card) and (not only_on or node.node_id in only_on)
         ]
-        key = (card.digest, kv_format, *((each.node_id, each.memory_free_bytes) for each in nodes))
+        key = (card.digest, kv_format, constraints, *((each.node_id, free_for(each, card)) for each in nodes))
         known_for, longest = self._longest.get(card.model_id, ((), 0))
         if known_for != key:
             chunk_tokens = self._this_node.settings.prefill_chunk_tokens
             longest: int = await self._this_node.in_thread(
-                partial(longest_context, card, nodes, chunk_tokens, kv_format)
+                partial(longest_context, card, nodes, chunk_tokens, kv_format, constraints)
             )
             self._longest[card.model_id] = key, longest
         return longest

@@ -144,7 +144,13 @@ class RememberedLoads:
         """The mesh state that determines whether the model can be placed."""
         holders = self._this_node.model_cards.holders(model_id)
         return frozenset(
-            (card.node_id, card.incarnation, card.memory_usable_bytes // MEMORY_STEP_BYTES, holders.get(card.node_id))
+            (
+                card.node_id,
+                card.incarnation,
+                card.engines,
+                (card.memory_usable_bytes + sum(each.usable_bytes for each in card.pools)) // MEMORY_STEP_BYTES,
+                holders.get(card.node_id),
+            )
             for card in self._this_node.mesh.topology().nodes
         )
 
@@ -167,7 +173,7 @@ class RememberedLoads:
 
 
 def _stored_form(ask: Place) -> dict[str, Any]:
-    """An entry of the file. The default engine and KV format are omitted, so that files keep their earlier format."""
+    """An entry of the file. Defaults for engines and KV formats are omitted, so that files keep their earlier format."""
     entry: dict[str, Any] = msgspec.to_builtins(ask)
     entry["placement"] = ask.placement and ask.placement.to_json()
     for name in ("kv_cache", "engine", "disk_experts"):

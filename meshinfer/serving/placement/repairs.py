@@ -17,6 +17,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.next_placements import loaded_ahead
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.this_node import ThisNode
 
 log = logging.getLogger(__name__)
@@ -57,17 +58,17 @@ class Repairs:
                     await watch.changed()
 
     def _should_repair(self, instance: Instance) -> bool:
-        elected = elect(instance.placement.model_id, self._this_node.staying())[:1]
         return (
             instance.state == "broken"
-            and elected == (self._this_node.node_id,)
+            and self._this_node.node_id in possible_planners(self._this_node, instance.placement.model_id)
             and not self._this_node.is_outdated(instance)
         )
 
     async def _repair(self, instance: Instance) -> None:
         try:
             async with self._limiter:
-                await self._planner.repair(instance)
+                if await is_elected(self._this_node, instance.placement.model_id, instance.placement.draft):
+                    await self._planner.repair(instance)
         except MeshinferError as error:
             log.warning("%s could not be repaired: %s", instance.placement.model_id, error)
         finally:

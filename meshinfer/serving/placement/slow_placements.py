@@ -22,16 +22,18 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.downloads import fetches
-from meshinfer.planning.measured import has_speeds
+from meshinfer.planning.engine_choice import is_measured
+from meshinfer.planning.engines import MLX_ALONE
+from meshinfer.planning.measured import has_device_speeds, has_speeds
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.repair import uses_any
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.this_node import ThisNode
 
 log = logging.getLogger(__name__)
@@ -115,7 +117,7 @@ class SlowPlacements:
         node, staying = self._this_node, self._this_node.staying()
         return (
             len(staying) > 1
-            and elect(instance.placement.model_id, staying)[0] == node.node_id
+            and node.node_id in possible_planners(node, instance.placement.model_id)
             and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it
             and node.is_usable(instance)
             and not node.mesh.is_resuming()
@@ -124,7 +126,8 @@ class SlowPlacements:
 
     async def _evaluate(self, instance: Instance) -> None:
         now, cards = trio.current_time(), self._this_node.mesh.topology().by_id
-        speeds = [(cards[node].speeds, cards[node].slowdown) for node in instance.placement.node_ids if node in cards]
+        own = (cards[node] for node in instance.placement.node_ids if node in cards)
+        speeds = [(card.speeds, card.devices, card.slowdown) for card in own]
         before, planned_at = self._found_best.get(instance.instance_id, (None, now))
         if speeds == before and now < planned_at + PLAN_SECONDS:
             return
@@ -154,11 +157,17 @@ class SlowPlacements:
 
     async def _faster(self, instance: Instance) -> _Faster | None:
         node, placement = self._this_node, instance.placement
+        if not await is_elected(node, placement.model_id, placement.draft):
+            return None
         card = await node.with_draft((await node.model_cards.get(placement.model_id)).card, placement.draft)
         topology = with_memory_of(node.mesh.topology(), instance.instance_id)
         if card.digest != placement.model_digest or not topology.by_id.keys() >= {*placement.node_ids}:
             return None
-        unmeasured = {each.node_id for each in topology.nodes if not has_speeds(each)}
+        unmeasured = {
+            each.node_id
+            for each in topology.nodes
+            if not has_speeds(each) and not any(has_device_speeds(each, device) for device in each.devices)
+        }
         replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
         left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
         workload, constraints = Workload(placement.context_tokens, placement.concurrency), Constraints.like(placement)
@@ -168,6 +177,7 @@ class SlowPlacements:
             (each, gain(instance, running, each.prediction))
             for each in preview.plans
             if each.prediction and each.placement != placement and not uses_any(each.placement, topology.blocked)
+            if each.placement.engines == MLX_ALONE or is_measured(topology, each.placement)
         ]
         clear = [(each, times) for each, times in gains if times >= LEAST_GAIN]
         if not clear:

@@ -1,0 +1,93 @@
+"""Chooses between the previews of searches with different engines (`engines.combinations`). Pure.
+
+MLX alone is the default. Another preview replaces it if MLX has no plan, or if measurements show a clear gain. So noise changes
+no engine, and neither does a node whose probe has not run yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from meshinfer.planning import engine_texts
+from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.measured import has_device_speeds, has_speeds
+from meshinfer.planning.pipelines import MAX_PLANS
+from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.stage_speeds import layer_runs
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+
+
+def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
+    """The first of `previews` that no later one clearly beats, with the best plans of other engines as alternatives."""
+    found = [each for each in previews if each.plans]
+    if len(previews) == 1:
+        return previews[0]
+    if not found:  # the refusal with the most memory, of a search that could split the model if there is one
+        return max(reversed(previews), key=lambda each: _refusal_rank(each.refusals[0].constraint))
+    chosen = found[0]
+    for each in found[1:]:
+        if is_clearly_better(topology, each.plans[0], chosen.plans[0]):
+            chosen = each
+    best = chosen.plans[0]
+    others = {frozenset(each.plans[0].placement.engines): each.plans[0] for each in found}
+    del others[frozenset(best.placement.engines)]
+    alternatives = [
+        replace(each, reason=engine_texts.other_engines(best, each, is_measured=_are_measured(topology, best, each)))
+        for each in others.values()
+        if all(each.placement != listed.placement for listed in chosen.plans)
+    ]
+    # Where another engine is considered, the lack of one is no reason to list a node.
+    refusals = tuple(each for each in chosen.refusals if each.constraint != "engine" or chosen is previews[-1])
+    return replace(chosen, plans=(*chosen.plans[: MAX_PLANS - len(alternatives)], *alternatives), refusals=refusals)
+
+
+def _refusal_rank(constraint: str) -> int:
+    return {"memory": 2, "layers": 2, "cut": 1}.get(constraint, 0)
+
+
+def is_clearly_better(topology: Topology, other: Plan, default: Plan) -> bool:
+    """Whether `other` should replace a plan with more usual engines."""
+    assert other.prediction is not None
+    if other.prediction.objective == "fit" and len(other.memory) != len(default.memory):
+        return len(other.memory) < len(default.memory)
+    return worth_moving(default.objective_seconds, other.objective_seconds) and _are_measured(topology, other, default)
+
+
+def _are_measured(topology: Topology, *plans: Plan) -> bool:
+    return all(is_measured(topology, each.placement) for each in plans)
+
+
+def is_measured(topology: Topology, placement: Placement) -> bool:
+    """Whether the node of every seat has measured its engine, on all devices that run its layers."""
+    for seat in placement.seats:
+        node = topology.by_id[seat.node_id]
+        if placement.engine_of(seat) != LLAMA_ENGINE:
+            checks = [has_speeds(node)]
+        else:
+            devices = (node.device(run.device_id) for run in layer_runs(seat.start, seat.end, seat.offload))
+            checks = [each is not None and has_device_speeds(node, each) for each in devices]
+        if not all(checks):
+            return False
+    return True
+
+
+def as_if_llama_everywhere(topology: Topology) -> Topology:
+    """`topology` after `meshinfer engine install` on every node, with the CPUs only. The same object if all have it."""
+    if all(LLAMA_ENGINE in node.extras for node in topology.nodes):
+        return topology
+    cards = (
+        node
+        if LLAMA_ENGINE in node.extras
+        else replace(node, engines=(*node.engines, LLAMA_ENGINE), extras=(*node.extras, LLAMA_ENGINE))
+        for node in topology.nodes
+    )
+    return Topology.of(cards, topology.links)
+
+
+def with_advice(refused: Preview, advice: str) -> Preview:
+    """The preview with these sentences at the end of its first refusal."""
+    first, *rest = refused.refusals
+    text = f"{first.explanation[: 2047 - len(advice)]} {advice}" if advice else first.explanation
+    return replace(refused, refusals=(replace(first, explanation=text[:2048]), *rest))

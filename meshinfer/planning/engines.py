@@ -1,0 +1,79 @@
+"""Which engines can run a model on which nodes, and which of them one placement may combine. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+
+Engines = tuple[str, ...]
+MLX_ALONE: Engines = (DEFAULT_ENGINE,)
+LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
+BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
+
+
+def has_gguf_files(card: ModelCard) -> bool:
+    """Whether the model or its draft model is stored as GGUF files, which nodes of earlier releases cannot read."""
+    return bool(card.engines or (card.draft and card.draft.engines))
+
+
+def engines_of(card: ModelCard) -> Engines:
+    """The engines that run the model, and its draft model if it has one."""
+    cards = (card, card.draft) if card.draft else (card,)
+    return tuple(engine for engine in BOTH if all(engine in each.engine_names for each in cards))
+
+
+def can_read(node: NodeCard, card: ModelCard) -> bool:
+    """Whether the node's release knows the model's files."""
+    return node.reads_gguf or not has_gguf_files(card)
+
+
+def offers(node: NodeCard, engine: str) -> bool:
+    """Whether the node takes seats of this engine. Without a list of devices, llama.cpp needs a main pool that is the RAM."""
+    return engine in node.engines and (engine != LLAMA_ENGINE or bool(node.devices) or not node.has_discrete_gpu)
+
+
+def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engines:
+    """Those of `engines` with which the node can run the model."""
+    if not can_read(node, card) or not card.runs_with(node.extras):
+        return ()
+    return tuple(engine for engine in engines_of(card) if engine in engines and offers(node, engine))
+
+
+def free_for(node: NodeCard, card: ModelCard) -> int:
+    """The node's free memory in all pools that its engines can use for the model."""
+    engines = engines_on(node, card)
+    further = sum(node.free_bytes(each.pool) for each in node.pools) if LLAMA_ENGINE in engines else 0
+    return node.memory_free_bytes + further if engines else 0
+
+
+def combinations(card: ModelCard, nodes: Iterable[NodeCard], forced: str = "") -> list[Engines]:
+    """The sets of engines with which to search for placements, MLX alone first. Empty if no engine runs the model.
+
+    Each set has its own cut points. A search with both engines covers llama.cpp alone, unless that has further cut points.
+    """
+    able = tuple(engine for engine in engines_of(card) if forced in {"", engine})
+    if able != BOTH:
+        return [able] if able else []
+    if not any(engines_on(node, card, LLAMA_ALONE) for node in nodes):
+        return [MLX_ALONE]
+    if not card.mixes_engines:
+        return [MLX_ALONE, LLAMA_ALONE]
+    is_covered = cut_points(card, BOTH) == cut_points(card, LLAMA_ALONE)
+    return [MLX_ALONE, BOTH] if is_covered else [MLX_ALONE, LLAMA_ALONE, BOTH]
+
+
+def cut_points(card: ModelCard, engines: Iterable[str]) -> tuple[int, ...]:
+    """The layers before which all of these engines can split the model."""
+    allowed = (set(each.cut_points if (each := card.on_engine(engine)) else ()) for engine in engines)
+    return tuple(sorted(set(range(1, card.layer_count)).intersection(*allowed)))
+
+
+def on_engines(card: ModelCard, engines: Engines) -> ModelCard:
+    """The card as a search with these engines sees it. Only MLX alone has tensor groups and MTP heads."""
+    if engines != MLX_ALONE:
+        return replace(card, cut_points=cut_points(card, engines), tensor_degrees=(), mtp=None)
+    return replace(card, cut_points=cut_points(card, engines)) if card.engines else card

@@ -1,0 +1,243 @@
+"""Memory that a seat of llama.cpp needs on each device and in each pool (`topology.devices`).
+
+    each device   its layers' weights as stored, their KV caches and states, and a compute buffer
+    the last one  also the LM head and its logits, and the draft model
+    the RAM       also the embedding, experts that the CPU computes, snapshots, replay logs and parked conversations
+
+llama.cpp allocates all of it when it loads the layers. Sizes of layer ranges are differences of prefix sums, because the
+planner tries thousands of offloads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+from meshinfer.base.units import MIB
+from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, STATE_ELEMENT_BYTES, LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.plan import PoolMemory, SeatMemory
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
+from meshinfer.topology.kv_format import GROUP, KvFormat, stored_bytes_per_element
+from meshinfer.topology.placement import Offload
+
+ARITHMETIC = Arithmetic.FLOAT32_OVER_STORED
+"""On every device, llama.cpp keeps weights as they are in the file, and its activations are float32."""
+MAX_SLOTS = 255
+"""A context has at most 256 sequences, and the engine needs a spare one."""
+GPU_CONTEXT_BYTES = 300 * MIB
+"""An estimate for the driver's context and kernels on a discrete GPU."""
+SPARE_LOGIT_ROWS = 32
+"""Rows of logits beyond one for each slot, for draft tokens."""
+_FLOAT_BYTES = 4
+
+
+def llama_host_bytes(pool_bytes: int) -> int:
+    """RAM for replay logs and parked conversations, beside a KV cache pool of this size."""
+    return max(32 * MIB, pool_bytes // 8)
+
+
+def llama_devices(node: NodeCard) -> tuple[Device, ...]:
+    """The node's devices. Until it has listed them, its CPU."""
+    return node.devices or (Device(CPU_DEVICE, "", CPU_DEVICE, node.memory_total_bytes, shares_ram=True),)
+
+
+def ram_pool(node: NodeCard) -> str | None:
+    """The pool of the node's CPU. None on the node of a further GPU, which has neither CPU nor RAM of its own."""
+    return next((each.pool for each in llama_devices(node) if each.is_cpu), None)
+
+
+def llama_kv_format(card: ModelCard, wanted: KvFormat) -> KvFormat:
+    """The format that llama.cpp uses if it is asked for this one: 8 bits need heads that consist of whole groups."""
+    pair = 4 * GROUP * max(1, card.attention_heads)
+    has_odd_heads = any(layer.attention_flops_per_pair % pair for layer in card.layers)
+    return "f16" if wanted == "q8" and has_odd_heads else wanted
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceBytes:
+    """What a seat holds on one device, by the parts of `SeatMemory`."""
+
+    weights: int = 0
+    cache: int = 0
+    activations: int = 0
+    overhead: int = 0
+
+    @property
+    def total(self) -> int:
+        return self.weights + self.cache + self.activations + self.overhead
+
+
+class LlamaNeeds:
+    """The needs of every layer range of a model, with one size of the KV cache pool."""
+
+    def __init__(
+        self,
+        card: ModelCard,
+        context_tokens: int,
+        concurrency: int,
+        prefill_chunk_tokens: int,
+        kv_format: KvFormat,
+        snapshots: int = 0,
+    ) -> None:
+        self.card = card
+        self.kv_format: KvFormat = llama_kv_format(card, kv_format)
+        self._slots, self._snapshots, self._chunk = concurrency, snapshots, prefill_chunk_tokens
+        self._pool_tokens = _padded(context_tokens * concurrency)
+        sizes = {layer: self._sizes(layer) for layer in dict.fromkeys(card.layers)}
+        dense, self.experts, self._kv, self._states, self._snapshot = (
+            _prefix_sums(column) for column in zip(*map(sizes.__getitem__, card.layers), strict=True)
+        )
+        self._dense = dense
+        self.without_experts = tuple(map(sum, zip(dense, self._kv, self._states, strict=True)))
+        """Prefix sums: what the layers take on their device if their experts are elsewhere."""
+        self.whole = tuple(map(sum, zip(self.without_experts, self.experts, strict=True)))
+        """The same with their experts."""
+        self.page_cache_bytes = max(each[1] for each in sizes.values())
+        """Experts on the disk pass through the RAM, one layer at a time."""
+        self._staging = max(each[0] + each[1] for each in sizes.values()) // 2
+        self._logits = (concurrency + SPARE_LOGIT_ROWS) * card.vocab_size * _FLOAT_BYTES
+        self._compute = self._compute_bytes(sizes)
+        self._draft = DeviceBytes()
+        if (draft := card.draft) is not None:
+            tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
+            needs = LlamaNeeds(draft, tokens, 1, prefill_chunk_tokens, kv_format)
+            self._draft = needs.on_cpu(0, draft.layer_count, Offload())
+
+    def _sizes(self, layer: LayerCard) -> tuple[int, int, int, int, int]:
+        """Bytes of a layer's (weights without experts, experts, KV cache, states, snapshot)."""
+        weights, experts = _stored(layer.weights), layer.experts * _stored(layer.expert)
+        experts = experts if experts <= weights else 0
+        token = layer.kv_elements_per_token * stored_bytes_per_element(self.kv_format, _FLOAT_BYTES)
+        window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._pool_tokens
+        if window:
+            tokens = min(tokens, _padded(window * (self._slots + 1) + self._chunk))
+        state = layer.state_elements * STATE_ELEMENT_BYTES
+        kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
+        return weights - experts, experts, kv, (self._slots + 1) * state, snapshot
+
+    def _compute_bytes(self, layers: Iterable[LayerCard]) -> int:
+        """A device's buffer for a prefill chunk: the widest layer's arrays, and the attention mask."""
+        card, chunk = self.card, self._chunk
+        inner = card.intermediate_size or 4 * card.hidden_size
+        widest = max(
+            max(3 * inner + 2 * layer.experts_per_token * card.hidden_size, 8 * layer.convolution_channels)
+            for layer in layers
+        )
+        carried = card.activation_elements_per_token or card.hidden_size
+        # Without flash attention, which has no float32, the scores of all heads are in memory.
+        pair = _FLOAT_BYTES * (1 + card.attention_heads) if self.kv_format == "f32" else 2
+        return chunk * (_FLOAT_BYTES * (6 * carried + widest) + pair * self._pool_tokens)
+
+    def _ends(self, start: int, end: int, *, has_embedding: bool) -> DeviceBytes:
+        """What the seat's last device holds besides its layers. A tied LM head needs no copy of an embedding that is there."""
+        card, draft = self.card, self._draft if start == 0 else DeviceBytes()
+        if end < card.layer_count:
+            return draft
+        tied = _stored(card.embedding) if card.tied_embeddings and not has_embedding else 0
+        weights = draft.weights + _stored(card.head) + tied
+        return replace(draft, weights=weights, activations=draft.activations + self._logits)
+
+    def beside_gpu_layers(self, start: int, end: int, gpu: Device, *, is_last: bool, has_cpu_work: bool) -> DeviceBytes:
+        """What a GPU of the seat `[start, end)` holds besides its layers.
+
+        If the CPU has weights, llama.cpp copies each of them to a GPU for a prefill chunk.
+        """
+        ends = self._ends(start, end, has_embedding=False) if is_last else DeviceBytes()
+        activations = ends.activations + self._compute + (self._staging if has_cpu_work else 0)
+        # In the main pool, the context is a part of the runner's overhead.
+        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
+        return DeviceBytes(ends.weights, ends.cache, activations, context)
+
+    def in_ram_anyway(self, start: int, end: int) -> DeviceBytes:
+        """What the RAM holds for the seat, wherever its layers are."""
+        card = self.card
+        weights = _stored(card.every_stage) + (_stored(card.embedding) if start == 0 else 0)
+        cache = llama_host_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
+        has_vocabulary = start == 0 or end == card.layer_count
+        return DeviceBytes(weights, cache, self._compute + (self._logits if has_vocabulary else 0))
+
+    def on_cpu(self, start: int, end: int, offload: Offload) -> DeviceBytes:
+        """All that the RAM holds for the seat, besides the runner and the layers of GPUs that share it."""
+        cpu_end, on_disk = end - offload.gpu_layers, start + offload.disk_expert_layers
+        experts = self.experts[max(cpu_end, start + offload.cpu_expert_layers, on_disk)] - self.experts[on_disk]
+        base = self.in_ram_anyway(start, end)
+        ends = DeviceBytes() if offload.gpus else self._ends(start, end, has_embedding=start == 0)
+        passing = self.page_cache_bytes if offload.disk_expert_layers else 0
+        return DeviceBytes(
+            base.weights + ends.weights + self._dense[cpu_end] - self._dense[start] + experts + passing,
+            base.cache + ends.cache + self._cache(start, cpu_end),
+            base.activations + ends.activations,
+        )
+
+    def by_device(self, start: int, end: int, offload: Offload, node: NodeCard) -> list[tuple[Device, DeviceBytes]]:
+        """What the seat holds on each device. A device that the node lacks has a pool without memory."""
+        devices = {each.device_id: each for each in llama_devices(node)}
+
+        def device(device_id: str) -> Device:
+            return devices.get(device_id) or Device(device_id, device_id, "", 0, shares_ram=False, pool=device_id)
+
+        first, kept = end - offload.gpu_layers, start + max(offload.cpu_expert_layers, offload.disk_expert_layers)
+        has_cpu_work = max(first, kept) > start
+        found = (
+            [(device(CPU_DEVICE), self.on_cpu(start, end, offload))] if has_cpu_work or CPU_DEVICE in devices else []
+        )
+        for each in offload.gpus:
+            gpu, last = device(each.device_id), first + each.layers
+            more = self.beside_gpu_layers(start, end, gpu, is_last=last == end, has_cpu_work=has_cpu_work)
+            experts = self.experts[max(last, kept)] - self.experts[max(first, kept)]
+            weights = more.weights + self._dense[last] - self._dense[first] + experts
+            found.append((gpu, replace(more, weights=weights, cache=more.cache + self._cache(first, last))))
+            first = last
+        return found
+
+    def seat_memory(self, start: int, end: int, offload: Offload, node: NodeCard) -> SeatMemory:
+        """See `memory.seat_memory`."""
+        held = self.by_device(start, end, offload, node)
+        needs = Counter[str]({MAIN_POOL: node.runner_overhead_bytes})
+        for device, size in held:
+            needs[device.pool] += size.total
+        pools = [PoolMemory(pool, _pool_name(node, pool), need, node.free_bytes(pool)) for pool, need in needs.items()]
+        return SeatMemory(
+            node_id=node.node_id,
+            weight_bytes=sum(size.weights for _, size in held),
+            cache_bytes=sum(size.cache for _, size in held),
+            activation_bytes=sum(size.activations for _, size in held),
+            overhead_bytes=sum(size.overhead for _, size in held) + node.runner_overhead_bytes,
+            free_bytes=sum(each.free_bytes for each in pools),
+            state_bytes=self._states[end] - self._states[start],
+            snapshot_bytes=0 if ram_pool(node) is None else self._snapshot_bytes(start, end),
+            kv_format=self.kv_format,
+            pools=tuple(pools),
+            disk_bytes=self.experts[start + offload.disk_expert_layers] - self.experts[start],
+        )
+
+    def _cache(self, start: int, end: int) -> int:
+        return self._kv[end] - self._kv[start] + self._states[end] - self._states[start]
+
+    def _snapshot_bytes(self, start: int, end: int) -> int:
+        return self._snapshots * (self._snapshot[end] - self._snapshot[start])
+
+
+def _pool_name(node: NodeCard, pool: str) -> str:
+    """`RAM`, or the name of the GPU that has this pool."""
+    device = next((each for each in llama_devices(node) if each.pool == pool), None)
+    if device is None:
+        return pool or node.accelerator
+    return "RAM" if device.shares_ram else device.name or device.device_id
+
+
+def _stored(tensors: TensorBytes) -> int:
+    return tensors.resident(ARITHMETIC)
+
+
+def _padded(tokens: int) -> int:
+    return -(-tokens // CACHE_BLOCK_TOKENS) * CACHE_BLOCK_TOKENS
+
+
+def _prefix_sums(sizes: Iterable[int]) -> tuple[int, ...]:
+    return tuple(accumulate(sizes, initial=0))

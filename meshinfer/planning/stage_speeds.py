@@ -1,0 +1,91 @@
+"""The speed of a stage of llama.cpp, from that of each device in its offload. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Literal
+
+from meshinfer.planning.cost import DeviceRun, StageSpeed
+from meshinfer.planning.llama_memory import ARITHMETIC, llama_kv_format
+from meshinfer.planning.measured import UNMEASURED_DISK, NodeRates, device_rates
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.prediction import StageAt
+from meshinfer.planning.work import model_work
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.graph import quantise
+from meshinfer.topology.placement import Offload, Placement, Seat
+from meshinfer.topology.speed import LEAST_RATE, NodeSpeed
+
+ExpertPlace = Literal["", "ram", "disk"]
+"""Empty: on the device of their layer."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerRun:
+    """Consecutive layers on one device, with their experts in one place."""
+
+    start: int
+    end: int
+    device_id: str
+    experts: ExpertPlace
+
+
+def layer_runs(start: int, end: int, offload: Offload) -> list[LayerRun]:
+    """The layers `[start, end)` as this offload divides them."""
+    begins, position = {start: CPU_DEVICE}, end - offload.gpu_layers
+    for each in offload.gpus:
+        begins[position] = each.device_id
+        position += each.layers
+    on_disk, in_ram = start + offload.disk_expert_layers, start + offload.cpu_expert_layers
+    runs: list[LayerRun] = []
+    device_id = CPU_DEVICE
+    for first, last in pairwise(sorted({*begins, on_disk, in_ram, end})):
+        device_id = begins.get(first, device_id)
+        experts = "disk" if first < on_disk else "ram" if first < in_ram and device_id != CPU_DEVICE else ""
+        runs.append(LayerRun(first, last, device_id, experts))
+    return runs
+
+
+def expert_speed(node: NodeCard, cpu: NodeRates, place: ExpertPlace) -> NodeSpeed | None:
+    """The speed of experts in this place. Those on the disk are read for every use, although the page cache may have some."""
+    if place != "disk":
+        return cpu.layers if place else None
+    disk = quantise(node.disk_bytes_per_second) if node.disk_bytes_per_second >= LEAST_RATE else UNMEASURED_DISK
+    return replace(cpu.layers, stream_bytes_per_second=1 / (1 / disk + 1 / cpu.layers.stream_bytes_per_second))
+
+
+def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
+    """A seat of llama.cpp, as predictions see it."""
+    runs = layer_runs(seat.start, seat.end, seat.offload)
+    used = [CPU_DEVICE] * any(run.experts for run in runs) + [run.device_id for run in runs]
+    rates = {device_id: device_rates(node, device_id, card) for device_id in dict.fromkeys(used)}
+    last = rates[runs[-1].device_id]
+    assumed = next((each.assumed for each in rates.values() if each.assumed), "")
+    if seat.offload.disk_expert_layers and not node.disk_bytes_per_second:
+        assumed = assumed or "speed of the disk not measured"
+    # Each device that takes part in a step has to be started and waited for.
+    overhead = sum(each.layers.step_overhead_seconds for each in rates.values())
+    cpu = rates.get(CPU_DEVICE, last)
+    return StageAt(
+        start=seat.start,
+        end=seat.end,
+        nodes=(seat.node_id,),
+        rates=(NodeRates(replace(last.layers, step_overhead_seconds=overhead), last.head, assumed),),
+        inner=None,
+        inner_assumed="",
+        sum_seconds=0.0,
+        work=model_work(
+            with_kv_format(card, llama_kv_format(card, placement.kv_format)), ARITHMETIC, placement.activations
+        ),
+        runs=tuple(
+            DeviceRun(run.start, run.end, rates[run.device_id].layers, expert_speed(node, cpu, run.experts))
+            for run in runs
+        ),
+    )
+
+
+def stage_speed(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageSpeed:
+    """A seat of llama.cpp, as the cost model sees it."""
+    return llama_stage(node, card, placement, seat).speed
