@@ -9,7 +9,8 @@ from __future__ import annotations
 import atexit
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import repeat
 from pathlib import Path
 from typing import Any, Self
 
@@ -24,6 +25,7 @@ from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.autostart import provide_model
 from meshinfer.cli.background import api_key_of, ensure_agent
 from meshinfer.cli.leave import end_agent
+from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.model_choice import model_to_get
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.streaming import Answer, Dials
@@ -40,6 +42,10 @@ class PlannedLayers:
     """The node's name."""
     start: int
     end: int
+    engine: str = field(default="mlx", compare=False)
+    """`mlx`, or `llama` for llama.cpp."""
+    runs_on: str = field(default="", compare=False)
+    """The engine and its devices, for people."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +106,8 @@ class Node:
         context_tokens: int | None = None,
         concurrency: int | None = None,
         kv_cache: str | None = None,
+        engine: str | None = None,
+        experts_on_disk: bool = False,
     ) -> ModelPlan:
         """The best placement of a model on the mesh as it is now. Loads nothing. It is an error if the model does not fit.
 
@@ -108,17 +116,27 @@ class Node:
             context_tokens: KV cache to reserve for each request. By default, the node's setting.
             concurrency: the number of requests to reserve it for. By default, the node's setting.
             kv_cache: its format: `auto`, `f32`, `f16` or `q8`. By default, the node's setting.
+            engine: `mlx` or `llama` for all layers. By default, the planner chooses.
+            experts_on_disk: whether experts may stay on the disk if the model does not fit otherwise.
         """
         model = model_to_get(model, mesh_model_ids(self.url, self.api_key))
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
         wish = given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
-        best = self._get("/instance/previews", wish | given(kv_cache=kv_cache))["previews"][0]
+        best = self._get(
+            "/instance/previews", wish | given(kv_cache=kv_cache) | engine_wishes(engine, experts_on_disk)
+        )["previews"][0]
         if best["error"] is not None:
             raise NoRoom(best["error"])
         names = {node_id: node["name"] for node_id, node in self._get("/topology")["nodes"].items()}
         layers = tuple(
-            PlannedLayers(names.get(seat["node_id"], seat["node_id"]), seat["start"], seat["end"])
-            for seat in best["seats"]
+            PlannedLayers(
+                names.get(seat["node_id"], seat["node_id"]),
+                seat["start"],
+                seat["end"],
+                seat.get("engine", "mlx"),
+                runs_on,
+            )
+            for seat, runs_on in zip(best["seats"], best.get("runs_on") or repeat(""), strict=False)
         )
         speed: dict[str, float] = best["prediction"] or {}
         predicted = speed.get("ttft_seconds"), speed.get("tokens_per_second_alone")

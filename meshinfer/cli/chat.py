@@ -30,11 +30,14 @@ import typer
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import agent_url, mesh_model
+from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
     ConcurrencyOption,
     ContextOption,
+    EngineOption,
+    ExpertsOnDiskOption,
     HomeOption,
     JsonOption,
     KvCacheOption,
@@ -120,6 +123,8 @@ def chat(
     answer_format: _Format = None,
     keep_alive: _KeepAlive = None,
     kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
     """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
     options = _format_options(answer_format)
@@ -127,8 +132,8 @@ def chat(
     question = whole_question(prompt or [])
     dials = Dials(url, api_key, mesh_model(url, api_key, model), max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
-    if context is not None or concurrency is not None or kv_cache is not None:
-        reserve(dials, context, concurrency, kv_cache)
+    if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
+        reserve(dials, context, concurrency, kv_cache, engines)
     _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
 
 
@@ -157,6 +162,8 @@ def run(
     answer_format: _Format = None,
     keep_alive: _KeepAlive = None,
     kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
     from meshinfer.cli.autostart import preload, provide_agent, provide_model
@@ -167,8 +174,8 @@ def run(
     url = provide_agent(api, home, api_key)
     dials = Dials(url, api_key, provide_model(model, url, api_key, home), max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
-    if context is not None or concurrency is not None or kv_cache is not None:
-        reserve(dials, context, concurrency, kv_cache)
+    if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
+        reserve(dials, context, concurrency, kv_cache, engines)
     if question is None:
         preload(dials)
         if only_loads or keep_alive:  # 0 waits for the first response

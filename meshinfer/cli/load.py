@@ -20,6 +20,8 @@ from meshinfer.cli.options import (
     ConcurrencyOption,
     ContextOption,
     DraftOption,
+    EngineOption,
+    ExpertsOnDiskOption,
     HomeOption,
     JsonOption,
     KvCacheOption,
@@ -61,12 +63,15 @@ def load(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
     kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
     """Load a model now, and again after each restart of the agent, until `meshinfer unload`."""
-    options = context, concurrency, strategy, channel, activations, draft, kv_cache
+    options = context, concurrency, strategy, channel, activations, draft, kv_cache, engine, experts_on_disk or None
     if placement is not None and any(each is not None for each in options):
         raise BadInput(
-            "--placement with --context, --concurrency, --strategy, --channel, --activations, --kv-cache or --draft",
+            "--placement with --context, --concurrency, --strategy, --channel, --activations, --kv-cache, --engine, "
+            "--experts-on-disk or --draft",
             expected="--placement alone: it contains the others",
         )
     url = agent_url(api, home)
@@ -77,6 +82,8 @@ def load(
         if placement is None:
             wish = {"model_id": model, "context": context, "concurrency": concurrency, "strategy": strategy}
             wish |= given(draft=draft, channel=channel, kv_cache=kv_cache)  # agents of earlier releases lack these
+            engines = engine_wishes(engine, experts_on_disk)
+            wish |= engines
             over = "libp2p" if channel == "direct" else channel
             if activations == "auto":
                 activations = loader.best_encoding(wish)
@@ -84,6 +91,8 @@ def load(
 
             def suits(running: Any) -> bool:
                 if (strategy is not None and _has_ranks_on_one_node(running)) or not has_format(running, kv_cache):
+                    return False
+                if not has_engine(running, engines):
                     return False
                 is_wanted = strategy in {None, running["strategy"]} and draft in {None, running.get("draft")}
                 is_one_stage = running["seats"][0]["end"] == running["layer_count"]  # and sends no activations
@@ -108,6 +117,11 @@ def load(
             err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
         if note := kv_cache_note(instance["placement"], kv_cache):
             err.print(note, soft_wrap=True)
+        if any(seat.get("engine") == "llama" for seat in instance["seats"]):
+            err.print(
+                printable(f"It runs with {'; '.join(dict.fromkeys(seat['runs_on'] for seat in instance['seats']))}."),
+                soft_wrap=True,
+            )
         if instance["placement"].get("mtp"):
             err.print("An MTP head proposes draft tokens.")
         if draft is not None and instance["placement"].get("draft") != draft:
@@ -220,6 +234,17 @@ def has_cache_for(placement: Any, context: int | None, concurrency: int | None) 
 def has_format(placement: Any, kv_cache: str | None) -> bool:
     """Whether a placement has the KV format that a user has chosen."""
     return kv_cache in {None, "auto", placement.get("kv_cache")}
+
+
+def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> dict[str, Any]:
+    """The fields of a request for these options. Empty without them, since agents of earlier releases lack the fields."""
+    return given(engine=None if engine == "auto" else engine, experts_on_disk=experts_on_disk or None)
+
+
+def has_engine(placement: Any, wishes: dict[str, Any]) -> bool:
+    """Whether a placement follows these `engine_wishes`, also in its later epochs."""
+    has_disk = "experts_on_disk" not in wishes or placement.get("allows_disk_experts", False)
+    return has_disk and wishes.get("engine") in {None, placement.get("forced_engine")}
 
 
 def kv_cache_note(placement: Any, kv_cache: str | None) -> str:

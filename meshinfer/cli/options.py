@@ -205,6 +205,15 @@ def kv_choice(text: str) -> str:
         raise typer.BadParameter(str(error)) from error
 
 
+def engine_choice(text: str) -> str:
+    from meshinfer.topology.placement import parse_engine_choice  # noqa: PLC0415 - loads msgspec, which `--help` avoids
+
+    try:
+        return parse_engine_choice(text) or "auto"
+    except BadInput as error:
+        raise typer.BadParameter(str(error)) from error
+
+
 ModelArgument = Annotated[
     str,
     typer.Argument(
@@ -267,6 +276,24 @@ KvCacheOption = Annotated[
         help="Format of the KV cache. q8 (or q8_0) holds almost twice the context of f16, and can change tokens. auto: f16, "
         "or q8 if the model or the context does not fit otherwise.",
         show_default="the node's setting",
+    ),
+]
+EngineOption = Annotated[
+    str | None,
+    typer.Option(
+        "--engine",
+        metavar="auto|mlx|llama",
+        parser=engine_choice,
+        autocompletion=lambda: ["auto", "mlx", "llama"],
+        help="Use only this engine: MLX or llama.cpp. auto: MLX, unless llama.cpp is needed or measured to be clearly faster.",
+        show_default="auto",
+    ),
+]
+ExpertsOnDiskOption = Annotated[
+    bool,
+    typer.Option(
+        "--experts-on-disk",
+        help="If a mixture of experts does not fit otherwise, leave some experts memory-mapped on the disk. Slow; needs llama.cpp.",
     ),
 ]
 ModelOption = Annotated[

@@ -14,7 +14,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
-from meshinfer.cli.load import cache_tokens
+from meshinfer.cli.load import cache_tokens, engine_wishes
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -23,6 +23,8 @@ from meshinfer.cli.options import (
     ConcurrencyOption,
     ContextOption,
     DraftOption,
+    EngineOption,
+    ExpertsOnDiskOption,
     HomeOption,
     JsonOption,
     KvCacheOption,
@@ -98,6 +100,8 @@ def plan(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,  # noqa: ARG001 - for errors
     kv_cache: KvCacheOption = None,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
     """Show where a model would be placed, how fast it would run there, and why not elsewhere. Changes nothing.
 
@@ -127,6 +131,7 @@ def plan(
         nodes=nodes and [find_node(text, topology) for text in nodes],
         exclude=exclude and [find_node(text, topology) for text in exclude],
         download_rate=download_rate,
+        **engine_wishes(engine, experts_on_disk),
     )
     with err.status(f"planning {printable(model)} …"):  # a model of the hub takes seconds
         answer = get(url, api_key, "/instance/previews", params)
@@ -204,6 +209,9 @@ def previews(
         about = f"  {reserved(plans[0])}{short_id(plans[0])}"
         chosen = Text.assemble(("Chosen  ", "bold green"), route(plans[0], nodes), (about, "dim"))
         parts += [chosen, memory_table(plans[0], nodes)]
+        parts += (Text(printable(line)) for line in engine_lines(plans[0], nodes))
+        if on_disk := plans[0].get("on_disk"):
+            parts.append(Text(printable(on_disk), style="yellow"))
         parts += map(Text, other_formats(plans[0], nodes))
         if _lacks_snapshots(plans[0]):
             parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
@@ -279,10 +287,25 @@ def reserved(preview: Any) -> str:
     return f"KV cache for {cache_tokens(placement):,} tokens{stored}  " if "concurrency" in placement else ""
 
 
+def engine_lines(preview: Any, nodes: dict[str, Any]) -> list[str]:
+    """The engine and devices of the seats, with the memory in each pool if a seat has several."""
+    alike: dict[str, list[str]] = {}
+    for seat, runs_on, memory in zip(preview["seats"], preview.get("runs_on", ()), preview["memory"], strict=False):
+        pools = [
+            f"{each['name']} {format_bytes(each['need_bytes'])} of {format_bytes(each['free_bytes'])}"
+            for each in memory.get("pools", ())
+        ]
+        text = f"{runs_on}; {', '.join(pools)}" if pools[1:] else runs_on
+        alike.setdefault(text, []).append(name_of(seat["node_id"], nodes))
+    return [f"{', '.join(dict.fromkeys(names))}: {text}" for text, names in alike.items()]
+
+
 def other_formats(preview: Any, nodes: dict[str, Any]) -> list[str]:
     """A line about the nodes that cannot store the KV cache in the placement's format, if there are any."""
     others = [each["node_id"] for each in preview["memory"] if each.get("kv_cache") != preview.get("kv_cache")]
     names = ", ".join(dict.fromkeys(name_of(node_id, nodes) for node_id in others))
+    if others and all("pools" in each for each in preview["memory"] if each["node_id"] in others):
+        return [f"KV cache in f16 on {names}: llama.cpp has no 8 bits for this model's heads"]
     why = "an earlier release of meshinfer, or a model with its own cache"
     return [f"KV cache as computed (float32 on a CPU) on {names}: {why}"] if others else []
 

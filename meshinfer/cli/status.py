@@ -181,7 +181,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         epoch = f" (epoch {other['epoch']})" if verbose else ""
         text = f"  superseded placement{epoch}: finishes its responses from before a network split ended"
         rows.append(Text(text, style="dim"))
-    table = Table(*[""] * 6)
+    table = Table(*[""] * 7)
     last = next(index for index, seat in enumerate(instance["seats"]) if seat["end"] == placement["layer_count"])
     for index, seat in enumerate(instance["seats"]):
         is_shared = sum(other["start"] == seat["start"] for other in instance["seats"]) > 1
@@ -198,6 +198,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
             f"{'part of ' if is_shared else ''}layers {seat['start']}–{seat['end'] - 1}",
             Text(seat["state"], style=style),
             format_bytes(seat["resident_bytes"]) if seat.get("resident_bytes") else "",
+            printable(seat.get("runs_on", "")),
             Text(", ".join(roles), style="dim"),
         )
     rows.append(table)

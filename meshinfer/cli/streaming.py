@@ -19,7 +19,7 @@ from typing import Any
 from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
 from meshinfer.base.units import format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
-from meshinfer.cli.load import has_cache_for, has_format, is_answering, kv_cache_note
+from meshinfer.cli.load import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.progress import loading_text
 from meshinfer.cli.terminal import Steps, err, out, printable
 
@@ -147,17 +147,35 @@ class Dials:
         return {"model": self.model, "stream": True, "stream_options": {"include_usage": True}, **given(**optional)}
 
 
-def reserve(dials: Dials, context: int | None, concurrency: int | None, kv_cache: str | None = None) -> None:
-    """Place the model with this much KV cache in this format, or change its cache. Does not wait for loading."""
+def reserve(
+    dials: Dials,
+    context: int | None,
+    concurrency: int | None,
+    kv_cache: str | None = None,
+    engines: dict[str, Any] | None = None,
+) -> None:
+    """Place the model with this much KV cache in this format, or change its cache. Does not wait for loading.
+
+    `engines` are the user's `engine_wishes`.
+    """
+    engines = engines or {}
     running = instances_of(dials.url, dials.api_key, dials.model)
     in_format = [each["placement"] for each in running if has_format(each["placement"], kv_cache)]
-    if any(has_cache_for(each, context, concurrency) for each in in_format):
+    if any(has_cache_for(each, context, concurrency) and has_engine(each, engines) for each in in_format):
         return
     if any(map(is_answering, running)):  # replacing it would end those responses, and its cache grows on demand
         if not in_format:
             err.print(f"{dials.model} is serving requests, so its KV cache keeps its format.", soft_wrap=True)
+        if not any(has_engine(each["placement"], engines) for each in running):
+            err.print(f"{dials.model} is serving requests, so it keeps its engine and devices.", soft_wrap=True)
         return
-    wish = {"model_id": dials.model, "context": context, "concurrency": concurrency, **given(kv_cache=kv_cache)}
+    wish = {
+        "model_id": dials.model,
+        "context": context,
+        "concurrency": concurrency,
+        **given(kv_cache=kv_cache),
+        **engines,
+    }
     placed = post(dials.url, dials.api_key, "/instance", {**wish, "replace": True} if running else wish)
     if note := kv_cache_note(placed.get("placement", {}), kv_cache):
         err.print(note, soft_wrap=True)

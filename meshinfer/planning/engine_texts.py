@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 from meshinfer.base.units import format_bytes
@@ -10,6 +11,7 @@ from meshinfer.planning.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.preview_texts import names, takes, verb
+from meshinfer.planning.stage_speeds import layer_runs
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, Placement, Seat, engine_title
@@ -18,6 +20,29 @@ from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, P
 def titles(engines: Sequence[str]) -> str:
     """`MLX and llama.cpp`."""
     return " and ".join(map(engine_title, sorted(engines, key=lambda engine: engine != DEFAULT_ENGINE)))
+
+
+def runs_on(topology: Topology, placement: Placement, seat: Seat) -> str:
+    """A seat's engine and devices: `llama.cpp on RTX 3060, experts of 30 layers in RAM`."""
+    node, engine = topology.by_id.get(seat.node_id), placement.engine_of(seat)
+    if engine != LLAMA_ENGINE:
+        return f"{engine_title(engine)} on {node.accelerator}" if node else engine_title(engine)
+    devices, experts = Counter[str](), Counter[str]()
+    for run in layer_runs(seat.start, seat.end, seat.offload):
+        devices[run.device_id] += run.end - run.start
+        experts[run.experts] += run.end - run.start
+    named = {each.device_id: each.name for each in (node.devices if node else ()) if each.name and not each.is_cpu}
+    used = (
+        named.get(device_id, device_id) + (f" ({_layers(count)})" if len(devices) > 1 else "")
+        for device_id, count in reversed(devices.items())
+    )
+    places = (("ram", "in RAM"), ("disk", "on the disk"))
+    apart = "".join(f", experts of {_layers(experts[place])} {where}" for place, where in places if experts[place])
+    return f"{engine_title(engine)} on {' and '.join(used)}{apart}"
+
+
+def _layers(count: int) -> str:
+    return f"{count} layer{'s' if count != 1 else ''}"
 
 
 def no_engine(card: ModelCard, forced: str, do: str = "Leave out --engine.") -> str:

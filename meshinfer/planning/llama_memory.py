@@ -23,7 +23,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
 from meshinfer.topology.kv_format import GROUP, KvFormat, stored_bytes_per_element
-from meshinfer.topology.placement import Offload
+from meshinfer.topology.placement import LLAMA_ENGINE, Offload
 
 ARITHMETIC = Arithmetic.FLOAT32_OVER_STORED
 """On every device, llama.cpp keeps weights as they are in the file, and its activations are float32."""
@@ -116,6 +116,9 @@ class LlamaNeeds:
         window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._pool_tokens
         if window:
             tokens = min(tokens, _padded(window * (self._slots + 1) + self._chunk))
+        if (engine := self.card.on_engine(LLAMA_ENGINE)) and engine.cache_per_sequence:
+            tokens = min(self._pool_tokens, _padded(window + self._chunk)) if window else tokens
+            tokens *= self._slots + 1
         state = layer.state_elements * STATE_ELEMENT_BYTES
         kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
         return weights - experts, experts, kv, (self._slots + 1) * state, snapshot

@@ -103,7 +103,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float) 
         "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
-        "instances": {one.instance_id: instance_to_json(one) for one in instances},
+        "instances": {one.instance_id: instance_to_json(one, topology) for one in instances},
         "models": {entry.model_id: entry_to_json(entry) for entry in backend.models()},
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings()},
@@ -126,8 +126,13 @@ def difference(before: State, after: State) -> dict[str, Any]:
 
 def _node(card: NodeCard, staying: Container[InstanceId]) -> dict[str, Any]:
     """`model_room_bytes` is the memory for one more model, after eviction of all but the instances in `staying`."""
-    kept = sum(seat.promised_bytes for seat in card.seats if seat.instance_id in staying)
-    room = max(0, card.memory_usable_bytes - kept - card.runner_overhead_bytes)
+    kept = sum(
+        seat.promised_bytes + sum(size for _, size in seat.pool_bytes)
+        for seat in card.seats
+        if seat.instance_id in staying
+    )
+    usable = card.memory_usable_bytes + sum(each.usable_bytes for each in card.pools)
+    room = max(0, usable - kept - card.runner_overhead_bytes)
     return {**card_to_json(card), "model_room_bytes": room}
 
 

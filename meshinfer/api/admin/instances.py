@@ -22,6 +22,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 from meshinfer.api.admin.models import take_found_model
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.api.admin.previews import (
+    NO_NODES,
     declined_to_json,
     download_to_json,
     layers_to_json,
@@ -62,6 +63,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import parse_bytes, parse_rate
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
+from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.pool_sizes import pool_sizes
@@ -86,7 +88,7 @@ _PREVIEW_KEYS = frozenset(
         "fetches",
         "fitting_context_tokens",
         "kv_cache",
-        "devices",
+        "runs_on",
         "on_disk",
         "replace",
         "remember",
@@ -190,7 +192,7 @@ class ControlApi(Endpoints):
             lambda: {
                 "node_id": self._backend.node_id,
                 "topology": topology.to_json(),
-                "instances": [instance_to_json(instance) for instance in instances],
+                "instances": [instance_to_json(instance, topology) for instance in instances],
                 "runners": [asdict(runner) for runner in runners],
                 "models": [entry_to_json(entry) for entry in models],
             }
@@ -204,7 +206,7 @@ class ControlApi(Endpoints):
         options = _parse_options(query)
         places = await self._places_for(options, self._backend.card_for_plan)
         place, preview = await preview_first(places, self._preview_of)
-        model_id = place.model_id
+        model_id, topology = place.model_id, self._backend.topology()
         for plan in preview.plans:
             self._shown[plan.placement.placement_id] = plan.placement
             self._shown.move_to_end(plan.placement.placement_id)
@@ -212,7 +214,7 @@ class ControlApi(Endpoints):
             self._shown.popitem(last=False)
         return await json_made_in_thread(
             lambda: {
-                "previews": preview_to_json(model_id, preview),
+                "previews": preview_to_json(model_id, preview, topology),
                 "declined": [declined_to_json(declined) for declined in preview.declined],
                 "losses": losses_to_json(preview.losses),
                 "download": preview.download and download_to_json(preview.download, stated_rate),
@@ -231,8 +233,8 @@ class ControlApi(Endpoints):
     async def _instances(self, request: Request) -> Response:
         """All instances, with the state of each seat."""
         del request
-        found = self._backend.instances()
-        return await json_made_in_thread(lambda: {"instances": [instance_to_json(instance) for instance in found]})
+        found, topology = self._backend.instances(), self._backend.topology()
+        return await json_made_in_thread(lambda: {"instances": [instance_to_json(each, topology) for each in found]})
 
     @route("POST", "/instance", answer=InstanceAnswer, body=_PlaceOptions | _WithPlacement | Placement, status=201)
     async def _place(self, request: Request) -> Response:
@@ -256,7 +258,9 @@ class ControlApi(Endpoints):
             raise DeadlineExceeded(f"not placed after {deadline:.0f} s", do="GET /instance shows its state") from None
         if body.get("remember"):
             await self._backend.remember(place)
-        return JSONResponse(instance_to_json(instance), 201, {"location": f"/instance/{instance.instance_id}"})
+        return JSONResponse(
+            instance_to_json(instance, self._backend.topology()), 201, {"location": f"/instance/{instance.instance_id}"}
+        )
 
     @route("GET", "/instance/{instance_id}", answer=InstanceAnswer)
     async def _instance(self, request: Request) -> Response:
@@ -264,7 +268,7 @@ class ControlApi(Endpoints):
         named = request.path_params["instance_id"]
         for instance in self._backend.instances():
             if instance.instance_id == named:
-                return JSONResponse(instance_to_json(instance))
+                return JSONResponse(instance_to_json(instance, self._backend.topology()))
         raise UnknownInstance(
             f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
         )
@@ -388,20 +392,19 @@ class ControlApi(Endpoints):
         return [refusal_to_json(place.model_id, refusal) for refusal in preview.refusals]
 
 
-def instance_to_json(instance: Instance) -> dict[str, Any]:
-    """An instance, with the state of each seat."""
+def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[str, Any]:
+    """An instance, with the state of each seat. `topology` gives the names of devices."""
     seats: list[dict[str, Any]] = []
     for index, (seat, report) in enumerate(zip(instance.placement.seats, instance.reports, strict=True)):
         about: dict[str, Any] = {"seat_index": index, "node_id": seat.node_id, "start": seat.start, "end": seat.end}
-        about["engine"] = instance.placement.engine_of(seat)
+        about |= {"engine": instance.placement.engine_of(seat), "runs_on": runs_on(topology, instance.placement, seat)}
         if report is None:
             about["state"] = "missing"
         else:
             about |= {
                 "state": report.state,
                 "progress": report.progress,
-                "promised_bytes": report.promised_bytes,
-                "pool_bytes": dict(report.pool_bytes),
+                "promised_bytes": report.promised_bytes + sum(size for _, size in report.pool_bytes),
                 "resident_bytes": report.resident_bytes,
                 "peak_engine_bytes": report.peak_engine_bytes,
                 "peak_process_bytes": report.peak_process_bytes,

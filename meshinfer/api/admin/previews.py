@@ -10,20 +10,23 @@ import msgspec
 from meshinfer.api.admin.placements import INSTANCE_META, SHARDING, placement_to_json
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.downloads import HubDownload
+from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.plan import Declined, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory, memory_to_json
 from meshinfer.planning.prediction import Prediction
+from meshinfer.topology.graph import Topology
 
 ASSUMED_DOWNLOAD_RATE = 12.5e6
 """Bytes per second, 100 Mbit/s, for a node that has not downloaded anything large yet."""
+NO_NODES = Topology((), ())
 
 
-def preview_to_json(model_id: ModelId, preview: Preview) -> list[dict[str, Any]]:
-    """Plans, best first, followed by refusals."""
-    plans = [_plan_to_json(model_id, plan) for plan in preview.plans]
+def preview_to_json(model_id: ModelId, preview: Preview, topology: Topology = NO_NODES) -> list[dict[str, Any]]:
+    """Plans, best first, followed by refusals. `topology` gives the names of devices."""
+    plans = [_plan_to_json(model_id, plan, topology) for plan in preview.plans]
     return plans + [refusal_to_json(model_id, refusal) for refusal in preview.refusals]
 
 
-def _plan_to_json(model_id: ModelId, plan: Plan) -> dict[str, Any]:
+def _plan_to_json(model_id: ModelId, plan: Plan, topology: Topology) -> dict[str, Any]:
     placement = plan.placement
     return {
         "model_id": model_id,
@@ -34,6 +37,8 @@ def _plan_to_json(model_id: ModelId, plan: Plan) -> dict[str, Any]:
         "kv_cache": placement.kv_format,
         "nodes": list(placement.node_ids),
         "seats": placement_to_json(placement)["seats"],
+        "runs_on": [runs_on(topology, placement, seat) for seat in placement.seats],
+        "on_disk": plan.on_disk or None,
         "error": None,
         "predicted_hop_seconds": plan.predicted_hop_seconds,
         "binds": plan.binds,

@@ -12,12 +12,14 @@ from meshinfer.topology.placement import Placement
 
 
 class SeatAnswer(TypedDict):
-    """The layers `[start, end)` on one node. Only those of a live node have more than a state."""
+    """The layers `[start, end)` on one node. Only those of a live node have more than a state. `runs_on` names its engine and devices."""
 
     seat_index: int
     node_id: str
     start: int
     end: int
+    engine: NotRequired[str]
+    runs_on: NotRequired[str]
     state: str
     progress: NotRequired[float]
     promised_bytes: NotRequired[int]

@@ -3,8 +3,8 @@
 import { call } from "./api.js";
 import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
-import { Layers, Pool } from "./layers.js";
-import { nodeName } from "./live.js";
+import { Engines, Layers, Pool } from "./layers.js";
+import { nodeName, useLive } from "./live.js";
 import { ADD_NODE, Problem, useAction } from "./problem.js";
 
 const CONTEXTS = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536, 131072];
@@ -12,35 +12,38 @@ const CONTEXTS = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536, 131072];
 const given = (wishes) => Object.fromEntries(Object.entries(wishes).filter(([, value]) => value));
 
 /** The placements and refusals. */
-function preview(model, context, signal) {
-  const wishes = given({ model_id: model, context, replace: true });
-  return call("GET", `instance/previews?${new URLSearchParams(wishes)}`, undefined, signal);
+function preview(options, signal) {
+  return call("GET", `instance/previews?${new URLSearchParams({ ...options, replace: true })}`, undefined, signal);
 }
 
 /** `canLoad`: the model's files are in the mesh. Otherwise this only shows how it would be. */
 export function Fit({ model, onDone, canLoad = true }) {
   const [context, setContext] = useState(""); // empty: it follows the conversation
+  const [engine, setEngine] = useState(""); // empty: the planner chooses
+  const [onDisk, setOnDisk] = useState(false);
+  const hasLlama = Object.values(useLive().nodes).some((node) => node.engines?.includes("llama"));
   const [answer, setAnswer] = useState({});
   const [chosen, setChosen] = useState(0);
   const [attempt, setAttempt] = useState(0);
   const { run, busy, failure } = useAction();
 
-  const wishes = `${model.model_id} ${context}`;
+  const options = given({ model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk });
+  const wishes = JSON.stringify(options);
   useEffect(() => {
     const asking = new AbortController();
-    preview(model.model_id, context, asking.signal).then(
+    preview(options, asking.signal).then(
       (found) => (setAnswer({ ...found, wishes }), setChosen(0)),
       (error) => error.name !== "AbortError" && setAnswer({ error }),
     );
     return () => asking.abort();
-  }, [model.model_id, context, attempt]);
+  }, [wishes, attempt]);
 
   const plans = (answer.previews ?? []).filter((preview) => !preview.error);
   const refusals = (answer.previews ?? []).filter((preview) => preview.error);
   const plan = plans[chosen];
   const isCurrent = answer.wishes === wishes; // the plans for the last wishes stay visible until the new ones are here
   // A posted placement counts as fixed, so the planner's own choice is asked for by its wishes: it may then move as the mesh changes.
-  const wanted = () => (chosen > 0 ? { placement: plan.placement } : given({ model_id: model.model_id, context: Number(context) }));
+  const wanted = () => (chosen > 0 ? { placement: plan.placement } : options);
   const load = () => run(() => call("POST", "instance", { ...wanted(), replace: true, remember: true }).then(onDone));
   const automatic = { label: "Choose automatically", act: () => setContext("") };
   const result = () => {
@@ -60,6 +63,19 @@ export function Fit({ model, onDone, canLoad = true }) {
           ${CONTEXTS.map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
         </select>
       </label>
+      ${hasLlama &&
+      html`<label>Engine
+        <select value=${engine} onChange=${(event) => setEngine(event.target.value)}>
+          <option value="">automatic</option>
+          <option value="mlx">MLX</option>
+          <option value="llama">llama.cpp</option>
+        </select>
+      </label>`}
+      ${hasLlama && (onDisk || refusals[0]?.error.includes("--experts-on-disk")) &&
+      html`<label class="choice">
+        <input type="checkbox" checked=${onDisk} onChange=${(event) => setOnDisk(event.target.checked)} />
+        Leave some experts on the disk
+      </label>`}
       ${plans.length > 1 && html`<${Places} plans=${plans} chosen=${chosen} onChange=${setChosen} name=${model.model_id} />`}
     </div>
     <div class="fit-result">
@@ -89,9 +105,10 @@ function Places({ plans, chosen, onChange, name }) {
 }
 
 /** What distinguishes placements on the same nodes. */
-function how({ sharding, instance_meta: channel }) {
+function how({ sharding, instance_meta: channel, seats }) {
+  const engine = seats.some((seat) => seat.engine === "llama") ? ", with llama.cpp" : "";
   const shared = { Tensor: ", all share every layer", Hybrid: ", some share layers" }[sharding] ?? "";
-  return `${shared}${channel === "Libp2p" ? "" : ", not encrypted"}`;
+  return `${shared}${engine}${channel === "Libp2p" ? "" : ", not encrypted"}`;
 }
 
 function Download({ download: { file_bytes: size, seconds: time, bytes_per_second: rate, rate_is: source } }) {
@@ -108,7 +125,9 @@ function Plan({ plan }) {
     <dl class="facts">
       ${prediction && html`<div><dt>Speed</dt><dd>${speed(prediction.tokens_per_second_alone)}${!prediction.is_measured && html` <small>estimated</small>`}</dd></div>`}
       <${Pool} placement=${plan.placement} />
+      <${Engines} seats=${plan.seats} texts=${plan.runs_on} />
     </dl>
+    ${plan.on_disk && html`<p class="hint">${plan.on_disk}</p>`}
     <p class="hint">${said(plan.reason)}</p>
   </div>`;
 }

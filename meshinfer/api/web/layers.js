@@ -17,6 +17,14 @@ export function Pool({ placement: { context_tokens: context, concurrency } }) {
   return html`<div><dt>KV cache</dt><dd>${count(context * concurrency, "token")} <small>grows as needed</small></dd></div>`;
 }
 
+/** An entry for a list of facts: the engine and the devices of each seat. `texts` has one for each of `seats`. */
+export function Engines({ seats, texts }) {
+  if (!texts?.every(Boolean)) return null;
+  const isAlike = new Set(texts).size === 1;
+  const lines = new Set(isAlike ? texts : texts.map((text, index) => `${nodeName(seats[index].node_id)}: ${text}`));
+  return html`<div><dt>Runs with</dt>${[...lines].map((line) => html`<dd key=${line}>${line}</dd>`)}</div>`;
+}
+
 /** Seats, with those that follow each other on one node as one. A failover leaves such. */
 export function joinedSeats(seats) {
   const joined = [];

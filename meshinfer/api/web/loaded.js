@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
-import { Layers, Pool, STATES } from "./layers.js";
+import { Engines, Layers, Pool, STATES } from "./layers.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
@@ -18,6 +18,11 @@ export function Loaded() {
 
 const layout = ({ seats }) => seats.map((seat) => `${seat.node_id} ${seat.start} ${seat.end}`).join();
 
+const engineWishes = ({ placement }) => ({
+  ...(placement.forced_engine && { engine: placement.forced_engine }),
+  ...(placement.allows_disk_experts && { experts_on_disk: true }),
+});
+
 function otherChoice(best) {
   const nodes = listed([...new Set(best.nodes)].map(nodeName));
   return `a person or a repair chose this placement, or the mesh has changed since. The planner now prefers another one, on ${nodes}: ${best.reason}`;
@@ -29,7 +34,7 @@ function Why({ instance }) {
   const { run, failure } = useAction();
   const ask = async () => {
     const { context_tokens: context, concurrency } = instance.placement;
-    const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency });
+    const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency, ...engineWishes(instance) });
     const [best] = (await call("GET", `instance/previews?${query}`)).previews;
     setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
   };
@@ -50,7 +55,7 @@ function Instance({ instance }) {
     unloading.run(() => call("DELETE", `instance/${instance.instance_id}`));
   };
   const model = instance.model_id;
-  const reload = { label: "Load it again", act: () => loading.run(() => call("POST", "instance", { model_id: model, replace: true })) };
+  const reload = { label: "Load it again", act: () => loading.run(() => call("POST", "instance", { model_id: model, replace: true, ...engineWishes(instance) })) };
   return html`<li class="card instance">
     <div class="row">
       <h3 class="grow">${shortModel(instance.model_id)}</h3>
@@ -62,6 +67,7 @@ function Instance({ instance }) {
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>
       <${Pool} placement=${instance.placement} />
       <div><dt>Running requests</dt><dd>${sessions}</dd></div>
+      <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />
     </dl>
     <${Why} instance=${instance} />
     ${instance.error && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped.`} fix=${reload} role=${null} />`}

@@ -12,7 +12,15 @@ import typer
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
-from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, model_name
+from meshinfer.cli.options import (
+    ApiKeyOption,
+    ApiOption,
+    EngineOption,
+    ExpertsOnDiskOption,
+    HomeOption,
+    JsonOption,
+    model_name,
+)
 from meshinfer.cli.terminal import err, out, print_json
 from meshinfer.system.signals import terminate_as_interrupt
 
@@ -80,6 +88,8 @@ def bench(
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
+    engine: EngineOption = None,
+    experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
     """Measure a model's prefill and decode speed, and compare it with the prediction.
 
@@ -94,8 +104,13 @@ def bench(
 
     from meshinfer.cli.bench.placing import read_side
     from meshinfer.cli.bench.report import Report
+    from meshinfer.cli.load import engine_wishes
     from meshinfer.cli.model_choice import model_among
 
+    if (engines := engine_wishes(engine, experts_on_disk)) and (compare or placement):
+        raise typer.BadParameter(
+            "a placement names its engines and devices itself", param_hint="--engine" if engine else "--experts-on-disk"
+        )
     names = compare or ((placement,) if placement else ())
     sides = [read_side(name) for name in names]
     if placement and isinstance(sides[0], Report):
@@ -109,7 +124,7 @@ def bench(
         told += [run.model_id for run in saved]
         model = _model_of([model and model_among(model, told), *told], names)
         with _progress() as tell, terminate_as_interrupt():
-            measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell)
+            measured = _measure(model, live, points, repeats, seed, (api, home, api_key), tell, engines)
     else:
         measured = []
     reports = [side if isinstance(side, Report) else measured.pop(0) for side in sides] or measured
@@ -161,6 +176,7 @@ def _measure(
     seed: int | None,
     where: tuple[str | None, Path | None, str],
     tell: Callable[[str], None],
+    engines: dict[str, Any],
 ) -> list[Report]:
     from meshinfer.cli.agent_lookup import mesh_model
     from meshinfer.cli.bench.agent import agent_for
@@ -176,7 +192,7 @@ def _measure(
         for placement in placements:
             if placement is not None:
                 Need.of(points).check(placement)
-        with workbench(agent, model, tell) as bench:
+        with workbench(agent, model, tell, engines) as bench:
             drawn = secrets.randbits(32) if seed is None else seed
             return Measurement(bench, points, repeats, drawn, tell).of(placements)
 

@@ -19,7 +19,7 @@ from meshinfer.cli.agent_client import delete, get, instances_of, post
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
-from meshinfer.cli.load import is_same_placement, wait_ready
+from meshinfer.cli.load import has_engine, is_same_placement, wait_ready
 from meshinfer.cli.terminal import err
 from meshinfer.system.terminal import STDIN_PATH
 
@@ -71,6 +71,8 @@ class Workbench:
     """Placements that were replaced for the measurement."""
     _placed: bool = False
     """Whether the running instance was placed for the measurement."""
+    engines: dict[str, Any] = field(default_factory=dict[str, Any], kw_only=True)
+    """The user's `engine_wishes`."""
 
     def ready(self, need: Need, placement: Placement | None) -> Any:
         """The only instance of the model, ready: as `placement` says, or any that meets `need`.
@@ -80,7 +82,7 @@ class Workbench:
             MeshinferError: it cannot be placed, and what runs stays; or it cannot be loaded.
         """
         running = instances_of(self.agent.url, self.agent.api_key, self.model)
-        if len(running) == 1 and _suits(running[0]["placement"], need, placement):
+        if len(running) == 1 and _suits(running[0]["placement"], need, placement, self.engines):
             return wait_ready(self.agent.url, self.agent.api_key, running[0]["instance_id"], self.tell, LOAD_SECONDS)
         if not self._placed:
             self._wait_unused()
@@ -89,6 +91,7 @@ class Workbench:
             "model_id": self.model,
             "context": need.context_tokens,
             "concurrency": need.concurrency,
+            **self.engines,
         }  # fmt: skip
         if running:
             wish["replace"] = True
@@ -125,14 +128,18 @@ class Workbench:
             time.sleep(_POLL_SECONDS)
 
 
-def _suits(running: Placement, need: Need, wanted: Placement | None) -> bool:
-    return need.is_met_by(running) if wanted is None else is_same_placement(running, wanted)
+def _suits(running: Placement, need: Need, wanted: Placement | None, engines: dict[str, Any]) -> bool:
+    if wanted is not None:
+        return is_same_placement(running, wanted)
+    return need.is_met_by(running) and has_engine(running, engines)
 
 
 @contextmanager
-def workbench(agent: Agent, model: str, tell: Callable[[str], None]) -> Generator[Workbench]:
+def workbench(
+    agent: Agent, model: str, tell: Callable[[str], None], engines: dict[str, Any] | None = None
+) -> Generator[Workbench]:
     """A workbench that restores the mesh at the end of the block, also after an error."""
-    bench = Workbench(agent, model, tell)
+    bench = Workbench(agent, model, tell, engines=engines or {})
     try:
         yield bench
     finally:
