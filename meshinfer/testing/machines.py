@@ -1,0 +1,106 @@
+"""Cards of typical machines with both engines, and of large GGUF models. Their speeds are plausible, not measured."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from meshinfer.base.units import GIB, MIB
+from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
+from meshinfer.testing.cards import model_card, node_card
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE, Device, MemoryPool
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
+
+KIND = "q4_k"
+_BYTES_PER_WEIGHT = 4.5 / 8
+
+
+def speeds(stream_gb: float, gflops: float, kind: str = KIND) -> tuple[KindSpeed, ...]:
+    """Those of a device that reads this many GB of weights per second."""
+    flops = gflops * 1e9
+    return (KindSpeed(kind, NodeSpeed(stream_gb * 1e9, flops, 3e-4, 2e-4, 3e-5, attention_flops_per_second=flops)),)
+
+
+def cpu(ram_bytes: int, measured: tuple[KindSpeed, ...] = ()) -> Device:
+    return Device(CPU_DEVICE, "CPU", "CPU", ram_bytes, shares_ram=True, speeds=measured)
+
+
+def with_llama(node: NodeCard, *devices: Device) -> NodeCard:
+    """The node with llama.cpp on these devices. Nine tenths of a discrete GPU are usable."""
+    own = (each for each in devices if not each.shares_ram)
+    pools = tuple(MemoryPool(each.pool, each.memory_bytes, each.memory_bytes * 9 // 10) for each in own)
+    return replace(node, engines=(DEFAULT_ENGINE, LLAMA_ENGINE), extras=(LLAMA_ENGINE,), devices=devices, pools=pools)
+
+
+def gpu(index: int, memory_bytes: int, measured: tuple[KindSpeed, ...] = (), name: str = "Radeon") -> Device:
+    """A discrete GPU."""
+    device_id = f"Vulkan{index}"
+    return Device(device_id, name, "Vulkan", memory_bytes, shares_ram=False, pool=device_id, speeds=measured)
+
+
+def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
+    return node_card(name, usable_bytes, runner_overhead_bytes=100 * MIB, kv_formats=True, rolls_back=True, **more)
+
+
+def macbook(name: str = "macbook") -> NodeCard:
+    """24 GB. Both engines are equally fast on its GPU."""
+    node = _machine(name, 14 * GIB, accelerator="Apple M3", platform="Darwin", speeds=speeds(90, 3000, "q4g32"))
+    metal = Device("MTL0", "Apple M3", "Metal", 16 * GIB, shares_ram=True, speeds=speeds(90, 3000))
+    return with_llama(node, cpu(24 * GIB, speeds(55, 300)), metal)
+
+
+def gaming_pc(name: str = "pc") -> NodeCard:
+    """12 GB of VRAM, which only llama.cpp can use, and 32 GB of RAM."""
+    kernels = {"computes_float32": True, "keeps_weights": True, "accelerator": "CPU"}
+    node = _machine(name, 27 * GIB, speeds=speeds(38, 400), **kernels)
+    return with_llama(node, cpu(32 * GIB, speeds(40, 400)), gpu(0, 12 * GIB, speeds(350, 12_000)))
+
+
+def old_laptop(name: str = "laptop") -> NodeCard:
+    """8 GB, and MLX without the CPU kernels."""
+    node = _machine(name, 5 * GIB, computes_float32=True, accelerator="CPU", speeds=speeds(1.2, 8, "q4g32"))
+    return with_llama(node, cpu(8 * GIB, speeds(11, 70)))
+
+
+def gguf_model(
+    layers: int,
+    hidden: int,
+    inner: int,
+    *,
+    experts: int = 0,
+    used: int = 0,
+    engines: tuple[str, ...] = (DEFAULT_ENGINE, LLAMA_ENGINE),
+) -> ModelCard:
+    """A model in Q4_K that `engines` can cut anywhere. With `experts`, each of them has the width `inner`, and a token `used`."""
+
+    def stored(weights: int) -> TensorBytes:
+        return TensorBytes(int(weights * _BYTES_PER_WEIGHT))
+
+    vocabulary, kv_width, cuts = 128_000, 1024, tuple(range(1, layers))
+    attention, mlp = 2 * hidden * (hidden + kv_width), 3 * hidden * inner
+    layer = LayerCard(
+        weights=stored(attention + max(1, experts) * mlp),
+        kv_elements_per_token=2 * kv_width,
+        flops_per_token=2 * (attention + max(1, used) * mlp),
+        attention_flops_per_pair=4 * hidden,
+        experts=experts,
+        experts_per_token=used,
+        expert=stored(mlp if experts else 0),
+    )
+    return replace(
+        model_card((0,) * layers),
+        layers=(layer,) * layers,
+        hidden_size=hidden,
+        vocab_size=vocabulary,
+        embedding=stored(vocabulary * hidden),
+        head=stored(vocabulary * hidden),
+        activation_elements_per_token=hidden,
+        intermediate_size=max(1, used) * inner,
+        attention_heads=hidden // 128,
+        weight_kind=KIND,
+        engines=tuple(EngineCard(engine, cuts) for engine in engines),
+        mixes_engines=len(engines) > 1,
+        extra="" if DEFAULT_ENGINE in engines else LLAMA_ENGINE,
+    )
