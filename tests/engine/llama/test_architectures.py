@@ -26,7 +26,7 @@ def test_only_architectures_with_a_tiny_model_count_as_tested() -> None:
 
 
 def test_dense_windowed_and_hybrid_models_give_the_same_logits_at_every_cut() -> None:
-    results = results_of(["llama+3", "gpt-oss", "qwen35"])
+    results = results_of(["llama+3", "gemma4", "lfm2"])
     assert set(verdicts_of(results).values()) == {"splits"}, results
 
 

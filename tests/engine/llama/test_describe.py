@@ -111,7 +111,7 @@ def test_a_card_names_the_recurrence(name: str, recurrences: set[str], tmp_path:
 
 
 def test_a_window_counts_only_where_llama_cpp_applies_it(tmp_path: Path) -> None:
-    assert [layer.kv_tokens_limit for layer in card_for("gpt-oss", tmp_path).layers] == [WINDOW, 0] * 2
+    assert [layer.kv_tokens_limit for layer in card_for("gpt-oss", tmp_path).layers] == [WINDOW, 0] * 4
     assert not card_for("phi3", tmp_path, keys={"attention.sliding_window": WINDOW}).needs_snapshots
 
 
