@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import socket
 import tempfile
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
 import trio
 
-from meshinfer.base.errors import ProtocolError
+from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.system.async_processes import kill_child, read_lines, receive_message, send_message, start_child
 from meshinfer.system.processes import (
@@ -33,6 +34,7 @@ from meshinfer.wire.runner_control import (
     AgentMessage,
     ConnectionTaken,
     Listening,
+    RunnerFailed,
     RunnerMessage,
     StopRunner,
     TakeConnection,
@@ -44,6 +46,13 @@ STOP_GRACE_SECONDS = 1.0
 """From the request to stop until the kill. A runner has nothing to save, and its memory is needed for the next seat."""
 STDERR_LINES = 40
 """The last lines of a runner's standard error, kept for the log and the error message if it crashes."""
+_ABORT = re.compile(
+    r"(?:^|[/\\])(?P<assertion>[\w.-]+\.(?:c|cpp|cu|cuh|h|m):\d+: .+)"  # ggml's, after the path of its build
+    r"|^\s*what\(\):\s+(?P<gnu>.+)"  # an uncaught C++ exception
+    r"|uncaught exception of type (?P<llvm>.+)"
+)
+_REASON_LINES = 6
+_FAILED_ALLOCATION = re.compile(r"bad_alloc|out of ?(device|host)? ?memory|(failed|unable) to allocate", re.IGNORECASE)
 
 
 class Runner(Protocol):
@@ -94,6 +103,24 @@ class Runner(Protocol):
         Returns when it has ended, or `KILLED_SECONDS` after the kill. May be called more than once.
         """
         ...
+
+
+def crash_report(exit_code: int, last_errors: Iterable[str]) -> RunnerFailed | None:
+    """What a runner could not report itself, because its engine's library has ended the process. None for other ends."""
+    if killed_by(exit_code) == "SIGILL":
+        what = "the engine was built with instructions that this processor lacks"
+        return RunnerFailed(
+            BadInput.code, what, do="install it again on this node; for llama.cpp, run `meshinfer engine install`"
+        )
+    lines = list(last_errors)
+    found = _ABORT.search(lines[-1]) if lines else None
+    if found is None:
+        return None
+    message = found[found.lastgroup or 0].strip()
+    # ggml logs the reason of a GPU's error, and then aborts with a general message.
+    if allocation := next(filter(_FAILED_ALLOCATION.search, (message, *lines[-_REASON_LINES:])), None):
+        return RunnerFailed(OutOfMemory.code, f"the engine ran out of memory: {allocation.strip()}")
+    return RunnerFailed(MeshinferError.code, f"the engine aborted: {message}")
 
 
 class RunnerProcess:
@@ -183,6 +210,8 @@ class RunnerProcess:
             # Failover hides the crash from clients. MLX aborts on errors of the GPU, and only this text names them.
             errors = "".join(f"\n{line}" for line in self._last_errors)
             log.info("runner process %d ended with status %d%s", self.pid, self._process.returncode, errors)
+            if report := crash_report(self._process.returncode, self._last_errors):
+                await heard(report)
         return self._exit_reason()
 
     async def stop(self, *, at_once: bool = False) -> None:
