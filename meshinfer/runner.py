@@ -64,6 +64,7 @@ from meshinfer.wire.runner_control import (
     Loading,
     LoadSeat,
     OriginGone,
+    PrepareEngine,
     Rebind,
     RunnerFailed,
     StopRunner,
@@ -142,20 +143,20 @@ def main() -> None:
 
 
 def be_seat(connection: socket.socket) -> NoReturn:
-    """Serve the seat that the agent's first message describes, until the agent is gone or sends StopRunner.
+    """Serve the seat that the agent's `LoadSeat` describes, until the agent is gone or sends StopRunner.
 
-    The default engine is prepared before that message is awaited, so that an agent can keep a spare process ready.
+    A spare process gets `PrepareEngine` before that. No other engine is imported.
     """
     progress, mailbox, files_stored = RunnerCounters(), Mailbox(), threading.Event()
     agent = AgentConnection(connection, progress)
-    first: queue.Queue[LoadSeat] = queue.Queue(1)
+    first: queue.Queue[PrepareEngine | LoadSeat] = queue.Queue()
     agent.start(_AgentMessages(mailbox, agent, first, files_stored).handle)
     try:
-        find_engine().prepare()
-        load = first.get()
+        while isinstance(load := first.get(), PrepareEngine):
+            find_engine(load.engine).prepare()
         seat = _seat(load)
-        if seat.engine == LLAMA_ENGINE and not seat.offload.gpus:
-            hide_gpus()
+        if seat.engine == LLAMA_ENGINE:
+            _choose_gpus(only_cpu=not seat.offload.gpus)
         engine = find_engine(seat.engine)
         device = engine.prepare()
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
@@ -175,7 +176,11 @@ class _AgentMessages:
     """Handles the agent's messages, on the thread that receives them."""
 
     def __init__(
-        self, mailbox: Mailbox, agent: AgentConnection, first: queue.Queue[LoadSeat], files_stored: threading.Event
+        self,
+        mailbox: Mailbox,
+        agent: AgentConnection,
+        first: queue.Queue[PrepareEngine | LoadSeat],
+        files_stored: threading.Event,
     ) -> None:
         self._mailbox = mailbox
         self._agent = agent
@@ -187,7 +192,9 @@ class _AgentMessages:
     def handle(self, message: AgentMessage) -> None:
         if isinstance(message, StopRunner):
             self._agent.end_process(0)
-        elif isinstance(message, LoadSeat) == (self._channels is not None):
+        elif isinstance(message, PrepareEngine) and self._channels is None:
+            self._first.put(message)
+        elif isinstance(message, PrepareEngine | LoadSeat) == (self._channels is not None):
             raise ProtocolError(f"{type(message).__name__} from the agent", expected="one LoadSeat, then the others")
         elif isinstance(message, LoadSeat):
             self._channels = Channels(message.bind_host, self._mailbox)
@@ -325,11 +332,16 @@ def _accelerator() -> str:
     )
 
 
-def _devices(*, only_cpu: bool) -> str:
+def _choose_gpus(*, only_cpu: bool) -> None:
+    """Before llama.cpp starts its backends."""
     if only_cpu:
         hide_gpus()
     else:
-        use_cuda()  # as in a seat, which then sees only the node's own GPU
+        use_cuda()  # on a machine with a node for each GPU, only this node's is visible
+
+
+def _devices(*, only_cpu: bool) -> str:
+    _choose_gpus(only_cpu=only_cpu)
     from meshinfer.engine.llama.devices import find_devices  # noqa: PLC0415 - needs the extra
 
     return msgspec.json.encode(find_devices()).decode()

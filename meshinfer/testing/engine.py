@@ -57,6 +57,7 @@ from meshinfer.wire.runner_control import (
     Loading,
     LoadSeat,
     OriginGone,
+    PrepareEngine,
     Rebind,
     RunnerFailed,
     RunnerMessage,
@@ -293,8 +294,8 @@ class FakeRunner:
                 self.die("stopped")
             case TakeConnection():
                 pass  # see `take_over`
-            case FilesStored():
-                pass  # its layers need no files
+            case FilesStored() | PrepareEngine():
+                pass  # its layers need neither files nor a library
             case LoadSeat() | DialChannel() | Rebind():
                 self.is_seated = True
                 if isinstance(message, Rebind):

@@ -35,8 +35,15 @@ class StepsInFlight:
 
 
 @dataclass(frozen=True, slots=True)
+class PrepareEngine:
+    """For a spare runner, before its seat is known: load this engine's library."""
+
+    engine: Annotated[str, sized(1, 32)]
+
+
+@dataclass(frozen=True, slots=True)
 class LoadSeat:
-    """The first message: the seat to load."""
+    """The seat to load. Only `PrepareEngine` may come before it."""
 
     model_path: Annotated[str, sized(1, 4096)]
     instance_id: WireInstanceId
@@ -120,7 +127,17 @@ class TakeConnection:
     """A connection for this process has arrived at its agent's port. Its descriptor comes with this message."""
 
 
-AgentMessage = LoadSeat | FilesStored | ExpectChannel | DialChannel | Rebind | OriginGone | StopRunner | TakeConnection
+AgentMessage = (
+    PrepareEngine
+    | LoadSeat
+    | FilesStored
+    | ExpectChannel
+    | DialChannel
+    | Rebind
+    | OriginGone
+    | StopRunner
+    | TakeConnection
+)
 
 # --- runner → agent -----------------------------------------------------------------------------
 
@@ -246,7 +263,7 @@ RunnerMessage = (
 )
 
 AGENT_MESSAGES = Registry(
-    LoadSeat, FilesStored, ExpectChannel, DialChannel, Rebind, OriginGone, StopRunner, TakeConnection
+    LoadSeat, FilesStored, ExpectChannel, DialChannel, Rebind, OriginGone, StopRunner, TakeConnection, PrepareEngine
 )
 RUNNER_MESSAGES = Registry(
     Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken

@@ -212,7 +212,8 @@ class SeatRunners:
                 path = await self._nursery.start(self._fetch, files)
                 card = (await self._this_node.model_cards.get(placement.model_id)).card
                 draft_path = await self._draft_path(key, placement, card)
-                runner = await self.probe_gate.start(self._spare.take)
+                engine = placement.engine_of(placement.seats[key.seat_index])
+                runner = await self.probe_gate.start(partial(self._spare.take, engine))
         except (MeshinferError, OSError) as error:
             code = error.code if isinstance(error, MeshinferError) else ""
             if self._starting.get(key) is starting:

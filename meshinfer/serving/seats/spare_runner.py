@@ -3,10 +3,14 @@
 Starting a runner takes about 2 s, nearly all of it Python importing MLX and mlx-lm. A spare has done that already. It
 is kept while there is free memory for it. It is not a seat: the mesh does not see it, and it ends as soon as its memory
 is promised.
+
+It prepares the engine of this node's latest seat. A seat of another engine starts a new runner: a library cannot be unloaded,
+and would keep its memory and its GPU.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -15,6 +19,8 @@ import trio
 
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.serving.seats.runner_process import Runner
+from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.wire.runner_control import PrepareEngine
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +50,14 @@ class SpareRunner:
         self._may_keep = may_keep
         self._spare: Runner | None = None
         self._not_before = -math.inf
+        self._engine = self._prepared = DEFAULT_ENGINE
+        """The engine of the next spare, and that of the present one."""
 
-    async def take(self) -> Runner:
-        """Return the spare, or start a new runner. Raises OSError if no process can be started."""
-        spare, self._spare = self._spare, None
+    async def take(self, engine: str = DEFAULT_ENGINE) -> Runner:
+        """Return the spare, or start a new runner for a seat of `engine`. Raises OSError if no process can be started."""
+        spare, self._spare, self._engine = self._spare, None, engine
         self._not_before = trio.current_time() + REFILL_SECONDS
-        if spare is not None and spare.is_alive:
+        if spare is not None and spare.is_alive and self._prepared == engine:
             return spare
         if spare is not None:
             await spare.stop()
@@ -78,4 +86,8 @@ class SpareRunner:
             except OSError as error:
                 log.warning("cannot start a spare runner: %s", error)
                 return
-            self._spare = started
+            self._spare, self._prepared = started, self._engine
+            with contextlib.suppress(
+                trio.BrokenResourceError, trio.ClosedResourceError
+            ):  # the next check finds it dead
+                await started.send(PrepareEngine(self._prepared))
