@@ -145,6 +145,7 @@ class Pipeline:
         self._load = replace(self._load, in_flight=StepsInFlight(len(seats), len(seats), rolls_back=True))
         self._model = model
         self.steps: list[StepControl] = []
+        self._engines: dict[int, Engine] = {}
         self.stages = [self._stage(index) for index in range(len(seats))]
         self.origin = Origin([])
         self._connect()
@@ -177,8 +178,16 @@ class Pipeline:
         self._connect()
         return self._work(lambda: False)
 
+    def rebind(self, **changes: Any) -> None:
+        """Begin an epoch with these fields of the placement, in which all stages keep their layers."""
+        self._load = replace(self._load, epoch=self._load.epoch + 1, placement=replace(self._load.placement, **changes))
+        for index, stage in enumerate(self.stages):
+            stage.keep_sessions()
+            self._engines[index].rebind(replace(self._load, seat_index=index))
+        self._connect()
+
     def _stage(self, index: int) -> PipelineStage:
-        engine: Engine = self._model.subject.make()
+        engine = self._engines[index] = self._model.subject.make()
         load = replace(self._load, seat_index=index, draft_path="" if index else self._load.draft_path)
         stage = engine.load(load, lambda *_: None, lambda: False)
         stage.warm_up(4)

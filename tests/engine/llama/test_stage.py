@@ -1,0 +1,142 @@
+"""What is special about stages on llama.cpp: few sequence ids, a pool that is allocated at once, rollback of windows."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.engine.llama import stage as llama_stage
+from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.wire.records import OpenSession, PromptOutline
+from tests.engine.llama.stage_kit import write_gguf_model
+from tests.engine.llama.tiny_recipes import RECIPES
+from tests.engine.test_conformance import GREEDY, PROMPT, SUBJECTS, WITH_STATE, Model, Pipeline, llama_subject, wanted
+
+KINDS = {"dense": SUBJECTS["llama"], "window": WITH_STATE["llama-window"], "state": WITH_STATE["llama"]}
+
+
+@pytest.fixture(params=KINDS)
+def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
+    return Model(KINDS[request.param], KINDS[request.param].write_model(tmp_path))
+
+
+def prompt_of(seed: int, length: int) -> list[int]:
+    return random.Random(seed).choices(range(3, 90), k=length)
+
+
+def guess_partly_right(monkeypatch: pytest.MonkeyPatch, texts: list[list[int]]) -> None:
+    """Draft eight tokens in every step, of which up to two are right."""
+
+    def guess(lookup: PromptLookup) -> list[int]:
+        known = len(lookup.tokens)
+        text = next(text for text in texts if text[:known] == list(lookup.tokens))
+        return [*text[known : known + known % 3], *[0] * 8][:8]
+
+    monkeypatch.setattr(PromptLookup, "guess", guess)
+    monkeypatch.setattr(LookupBudget, "most_tokens", 8)
+
+
+def cached(pipeline: Pipeline) -> list[int]:
+    return list(pipeline.origin.cached.values())
+
+
+def test_more_conversations_than_sequence_ids_stay_cached(model: Model, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
+    pipeline, prompts = Pipeline(model, ()), [prompt_of(seed, 36) for seed in range(6)]
+    for number, prompt in enumerate(prompts, 1):
+        pipeline.run(wanted(number, prompt, 2, GREEDY))
+    assert any(kept.caches.size_bytes for kept in pipeline.stages[0].sessions.entries)
+    assert pipeline.run(wanted(9, prompts[0], 4, GREEDY)) == [model.greedy(prompts[0], 4)]
+    assert cached(pipeline) == [35]
+
+
+def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
+    monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 20_000)
+    pipeline, prompts = Pipeline(model, (2,), snapshots=1), [prompt_of(seed, 36) for seed in range(6)]
+    for number, prompt in enumerate(prompts, 1):
+        pipeline.run(wanted(number, prompt, 2, GREEDY))
+        assert all(each.sessions.size_bytes <= 20_000 + each.sessions.snapshot_bytes for each in pipeline.stages)
+    longer = [*prompts[-1], *model.greedy(prompts[-1], 2), 7]
+    assert pipeline.run(wanted(9, longer, 4, GREEDY)) == [model.greedy(longer, 4)]
+    assert cached(pipeline) == [37]
+
+
+def test_draft_tokens_are_dropped_while_another_prompt_is_prefilled(model: Model, monkeypatch: pytest.MonkeyPatch):
+    """The prompt runs between a speculative step and its rollback, and takes the cells that have left a window."""
+    prompts = [PROMPT, prompt_of(1, 400)]
+    texts = [[*prompt, *model.greedy(prompt, 30)] for prompt in prompts]
+    guess_partly_right(monkeypatch, texts)
+    pipeline = Pipeline(model, (), context=256)
+    records = [wanted(number, prompt, 30, GREEDY) for number, prompt in enumerate(prompts, 1)]
+    assert pipeline.run(*records) == [text[-30:] for text in texts]
+    assert sum(step.has_draft_tokens for step in pipeline.steps) > 10
+
+
+@pytest.mark.parametrize("context", [32, 256])
+def test_the_prefix_cache_moves_to_the_pool_of_a_new_epoch(model: Model, context: int):
+    pipeline = Pipeline(model, ())
+    pipeline.run(wanted(1, PROMPT, 2, GREEDY))
+    pipeline.rebind(context_tokens=context)
+    long = prompt_of(1, 4 * context - 10)
+    assert pipeline.run(replace(wanted(2, PROMPT, 4, GREEDY), epoch=pipeline.epoch)) == [model.greedy(PROMPT, 4)]
+    assert cached(pipeline) == [39]
+    assert pipeline.run(wanted(3, long, 4, GREEDY)) == [model.greedy(long, 4)]
+
+
+def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model: Model):
+    pipeline, sizes = Pipeline(model, (), context=512), list[int]()
+    for number, kv_format in enumerate(("f32", "f16", "q8"), 1):
+        pipeline.rebind(kv_cache=kv_format)
+        sizes.append(pipeline.stages[0].read_memory().active)
+        assert pipeline.run(wanted(number, PROMPT, 1, GREEDY)) == [model.greedy(PROMPT, 1)]
+    assert sizes[0] > sizes[1] > sizes[2]
+
+
+def conversations(seed: int) -> list[list[OpenSession]]:
+    """Rounds of sessions whose prompts continue, repeat or edit earlier ones."""
+    chance, prompts, rounds = random.Random(seed), [prompt_of(seed, 50)], list[list[OpenSession]]()
+    for _ in range(5):
+        rounds.append([])
+        for _ in range(chance.randint(1, 5)):
+            base = chance.choice(prompts)
+            prompts.append(
+                [*base[: chance.choice([0, 34, len(base)])], *prompt_of(len(prompts), chance.randint(1, 40))]
+            )
+            record = wanted(len(prompts), prompts[-1], chance.randint(1, 14), GREEDY)
+            rounds[-1].append(replace(record, outline=PromptOutline(system_end=min(34, len(prompts[-1]) - 1))))
+    return rounds
+
+
+def converse(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch, **options: Any) -> None:
+    rounds = conversations(seed)
+    answers = {each.session_id: model.greedy(each.token_ids, 14) for records in rounds for each in records}
+    guess_partly_right(monkeypatch, [[*each.token_ids, *answers[each.session_id]] for one in rounds for each in one])
+    pipeline = Pipeline(model, context=64, **options)
+    for records in rounds:
+        assert pipeline.run(*records) == [answers[each.session_id][: each.max_new_tokens] for each in records]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_conversations_in_a_small_pool_get_the_right_tokens(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", seed % 2)
+    if seed % 3 == 0:
+        monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 0)
+    converse(model, seed, monkeypatch, cuts=(2,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "recipe",
+    ["gpt-oss", "llama4", "gemma4+e4b", "mamba2", "rwkv7", "lfm2", "nemotron_h_moe", "deepseek2", "deepseek32", "deepseek4", "deepseek41", "minimax-m3", "qwen4exp", "glm5-next", "inkling2_loop"],
+)
+def test_every_kind_of_cache_serves_conversations(recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    layers = RECIPES[recipe].layers
+    subject = llama_subject(recipe)
+    model = Model(subject, write_gguf_model(recipe, tmp_path), layers)
+    converse(model, 1, monkeypatch, cuts=())
