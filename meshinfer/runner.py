@@ -4,6 +4,7 @@
     describe DIRECTORY ID     print the model's card, and list in the directory which stages need each tensor
     check DIRECTORY           tell from its config whether a model can run here
     tokenizer DIRECTORY       make tokenizer.json from older tokenizer files
+    derive DIRECTORY FILE…    write the config and the text files of a GGUF model
     convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory
     accelerator               print which device this machine computes on
     devices                   print the devices that llama.cpp finds
@@ -42,6 +43,7 @@ from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
 from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.formats.filenames import TENSOR_USES
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.pipeline.agent_connection import AgentConnection
 from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters
@@ -87,6 +89,9 @@ def main() -> None:
     describe.add_argument("--digest", default="", help="of its files, if it is known; otherwise they are all read")
     commands.add_parser("check").add_argument("directory", type=Path)
     commands.add_parser("tokenizer").add_argument("directory", type=Path)
+    derive = commands.add_parser("derive")
+    derive.add_argument("directory", type=Path)
+    derive.add_argument("files", type=Path, nargs="+")
     convert = commands.add_parser("convert-gguf")
     convert.add_argument("source", type=Path)
     convert.add_argument("target", type=Path)
@@ -121,6 +126,8 @@ def main() -> None:
             _job(lambda: _check(given.directory))
         case "tokenizer":
             _job(lambda: _tokenizer(given.directory))
+        case "derive":
+            _job(lambda: _derive(given.files, given.directory))
         case "convert-gguf":
             options = {name: getattr(given, name) for name in ("only_headers", "keep_blocks", "take_source")}
             _job(lambda: _convert(given.source, given.target, **options))
@@ -290,10 +297,20 @@ def _job(work: Callable[[], str]) -> NoReturn:
 
 
 def _describe(directory: Path, model_id: str, digest: str) -> str:
-    card, uses = find_engine().describe(directory, parse_model_id(model_id), digest)
+    from meshinfer.engine import gguf_model  # noqa: PLC0415 - loads tokenizers
+
+    describe = gguf_model.describe if stored_gguf(directory) else find_engine().describe
+    card, uses = describe(directory, parse_model_id(model_id), digest)
     listed = [(file, tensor, *use) for (file, tensor), use in uses.items()]
     (directory / TENSOR_USES).write_text(json.dumps(listed), encoding="utf-8")
     return msgspec.json.encode(card).decode()
+
+
+def _derive(files: list[Path], directory: Path) -> str:
+    from meshinfer.engine.gguf_model import derive_files  # noqa: PLC0415 - loads tokenizers
+
+    extra, weight_bytes, notes = derive_files(files, directory)
+    return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes})
 
 
 def _check(directory: Path) -> str:

@@ -17,6 +17,7 @@ def small_model_store() -> Path:
     Raises:
         PeerLost: there is no package index, and no wheel in MESHINFER_WHEEL_DIR.
     """
-    root = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "models"
+    # Not "models": there, earlier versions have left the model in their converted form, which a pull keeps.
+    root = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "gguf-models"
     pull(SMOLLM2_ID, ModelStore(root), lambda _: None)
     return root

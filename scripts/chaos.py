@@ -235,7 +235,7 @@ def real(
     if why := setting.machines.why_not():
         report.say(f"Skipped: {why}.")
         return []
-    store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "models"
+    store = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets" / "gguf-models"
     try:
         pull(MODEL, ModelStore(store), lambda _: None)
     except MeshinferError as error:

@@ -86,7 +86,7 @@ def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
     if (model := found.get(what, what)) in held:
         return model
     if is_own:
-        return get_model(what, place, api_key, check_for_update=False).card.model_id
+        return get_model(what, place, api_key, check_for_update=False, must_fit=True).card.model_id
     if is_path(what):
         raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
     return pull_by_agent(url, api_key, {"model": what})

@@ -177,7 +177,7 @@ def print_model(url: str, api_key: str, model: str) -> None:
     """Print the facts about a model of the mesh."""
     shown = post(url, api_key, "/api/show", {"model": model})
     details, info = shown["details"], shown["model_info"]
-    family = details["family"]
+    family, extra = details["family"], info.get("meshinfer.extra")
     table = Table("", "")
     for label, value in (
         ("architecture", family),
@@ -186,6 +186,8 @@ def print_model(url: str, api_key: str, model: str) -> None:
         ("context length", info[f"{family}.context_length"]),
         ("embedding length", info[f"{family}.embedding_length"]),
         ("quantization", details["quantization_level"]),
+        ("format", details.get("format", "safetensors")),
+        ("engines", info.get("meshinfer.engines", "mlx") + (f" (needs the extra {extra})" if extra else "")),
         ("capabilities", ", ".join(shown["capabilities"])),
     ):
         table.add_row(f"  {label}", printable(str(value)))

@@ -31,6 +31,7 @@ from meshinfer.cli.progress import bars, transfer_text
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.shell_completion import known_models
 from meshinfer.cli.terminal import Table, err, out, print_json, printable
+from meshinfer.models.formats.extras import install_command, installed_extras
 from meshinfer.transport.home_lock import api_of, make_home, models_of
 
 if TYPE_CHECKING:
@@ -100,6 +101,7 @@ def list_models(
         row = next(row for row in rows if row["id"] == found.model_id)
         row["size_bytes"] = found.size_bytes
         row["found"] = {"name": found.name, "program": found.program, "path": str(found.path), "problem": found.problem}
+        row["found"]["extra"] = found.extra
     rows.sort(key=lambda row: (not row["held"], "found" not in row))
     for row in rows:
         row["transfers"] = [each for each in transfers if each["model_id"] == row["id"]]
@@ -122,6 +124,8 @@ def models_table(rows: list[dict[str, Any]]) -> Table:
             )
         elif found and not row["nodes"]:
             about = f"in {found['program']}; " + (found["problem"] or "needs no download")
+            if (extra := found.get("extra")) and extra not in installed_extras():
+                about += f"; runs here after `{install_command(extra)}`"
         elif row["partial_bytes"] and row["nodes"]:
             about = f"{format_bytes(row['partial_bytes'])} of its layers here; `pull` stores the whole model"
         elif row["partial_bytes"]:
@@ -141,8 +145,8 @@ def pull_model(
         typer.Argument(
             metavar="WHAT",
             autocompletion=known_models,
-            help="A name from `meshinfer models list`, a repository of the hub (`owner/name` or its address), an mlx-lm "
-            "directory, a GGUF file, a LoRA adapter, or a manifest or blob of Ollama.",
+            help="A name from `meshinfer models list`, a repository of the hub (`owner/name` or its address; `owner/name:Q8_0` "
+            "selects a GGUF quantisation), an mlx-lm directory, a GGUF file, a LoRA adapter, or a manifest or blob of Ollama.",
         ),
     ],
     as_id: Annotated[
@@ -210,6 +214,7 @@ def get_model(
     wheel: Path | None = None,
     trust_code: bool = False,
     base: str = "",
+    must_fit: bool = False,
 ) -> ModelInfo:
     """Store a model with a progress bar, and wait until the agent of `home` offers it. See `models.pull.pull`."""
     from meshinfer.models.pull import pull
@@ -222,6 +227,8 @@ def get_model(
             info = None if as_id or wheel or base else _from_mesh(what, store, api_of(home), api_key, show)
             if info is None:
                 options: dict[str, Any] = {"trust_code": trust_code, "base": base, "check_for_update": check_for_update}
+                extras, memory_bytes = _mesh_offer(api_of(home), api_key)
+                options |= {"mesh_extras": extras, "mesh_memory_bytes": memory_bytes if must_fit else 0}
                 info = pull(what, store, show, as_id=as_id, wheel=wheel, notify=notes.append, **options)
             elif trust_code:
                 store.trust_code(info.card.model_id)
@@ -237,6 +244,20 @@ def get_model(
     store.require_trusted(info.card.model_id)
     _wait_for_agent(api_of(home), api_key, info.card.model_id, info.card.digest)
     return info
+
+
+def _mesh_offer(api: str | None, api_key: str) -> tuple[set[str], int]:
+    """The extras and the memory of all nodes in the mesh of this home's agent; nothing if it does not run."""
+    try:
+        nodes: list[dict[str, Any]] = list(get(api, api_key, "/topology")["nodes"].values()) if api else []
+    except MeshinferError:
+        nodes = []
+    memory_bytes = 0
+    for node in nodes:
+        devices = node.get("devices", ())
+        memory_bytes += max([node["memory_bytes"], *(each["memory_bytes"] for each in devices if each["shares_ram"])])
+        memory_bytes += sum(each["memory_bytes"] for each in devices if not each["shares_ram"])
+    return {extra for node in nodes for extra in node.get("extras", ())}, memory_bytes
 
 
 def _spread(
@@ -385,6 +406,8 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
 
 def _in_hub_cache(store: ModelStore, model_id: ModelId) -> str:
     """The repository whose files in the hub's cache are those of this model; "" if they are only here."""
+    from meshinfer.models.sources.quantisations import split_tag
+
     try:
         manifest = store.manifest(model_id)
     except CorruptModel:
@@ -394,7 +417,7 @@ def _in_hub_cache(store: ModelStore, model_id: ModelId) -> str:
         return ""
     paths = [store.path(model_id) / file.name for file in manifest.info.files]
     shared = any(path.exists() and path.stat().st_nlink > 1 for path in paths)
-    return place.partition("@")[0] if shared else ""
+    return split_tag(place.partition("@")[0])[0] if shared else ""
 
 
 def _mesh_models(

@@ -26,6 +26,7 @@ _NAMED_NODES = 3
 _THIS_MACHINE = "this machine"
 _SEPARATE_HEAD = "only an MTP head: name it as --draft of its model"
 _NEEDS_VLM = "needs mlx-vlm"
+_NEEDS_LLAMA = "needs llama.cpp"
 
 
 def search(
@@ -62,9 +63,10 @@ def search(
         matches = []
     for match in matches:
         about = _SEPARATE_HEAD if match.is_separate_head else _NEEDS_VLM if match.needs_vlm else ""
-        facts = {"problem": match.problem, "about": about}
+        facts = {"problem": match.problem, "about": _NEEDS_LLAMA if match.needs_llama else about}
         row = rows.get(match.model_id) or _row(match.model_id, match.size_bytes, rooms, **facts)
         rows[match.model_id] = row | {"downloads": match.downloads, "gated": match.is_gated}
+        rows[match.model_id]["quantisations"] = list(match.quantisations)
     found = sorted(rows.values(), key=lambda row: (bool(row["problem"]), not row["fits"]))
     if as_json:
         print_json(found)
@@ -96,7 +98,7 @@ def _rooms(api: str | None, home: Path | None, api_key: str) -> dict[str, tuple[
 def _row(model_id: str, size_bytes: int, rooms: dict[str, tuple[str, int]], **facts: str) -> dict[str, Any]:
     """A result, with the fewest nodes that hold it. `fits` is None if it has no known size or cannot run."""
     row: dict[str, Any] = {"id": model_id, "alias": "", "about": "", "problem": "", **facts}
-    row |= {"size_bytes": size_bytes or None, "downloads": None, "gated": False}
+    row |= {"size_bytes": size_bytes or None, "downloads": None, "gated": False, "quantisations": []}
     if row["problem"] or not size_bytes:
         return row | {"fits": None, "nodes": [], "missing_bytes": 0}
     missing, names = int(size_bytes * _MEMORY_PER_FILE_BYTE) + _WORKING_BYTES, list[str]()
@@ -111,12 +113,14 @@ def _table(rows: list[dict[str, Any]]) -> Table:
     table = Table("MODEL", "SIZE", "DOWNLOADS", "FITS", "", right=("SIZE", "DOWNLOADS"), folds=("",))
     for row in rows:
         gated = "gated: accept its terms on the hub" if row["gated"] else ""
+        tags = row["quantisations"]
+        choice = f"{len(tags)} quantisations, such as :{tags[0]}" if len(tags) > 1 else ""
         table.add_row(
             row["alias"] or row["id"],
             format_bytes(row["size_bytes"]) if row["size_bytes"] else "",
             "" if row["downloads"] is None else f"{row['downloads']:,}",
             Text(printable(_fit(row)), style="green" if row["fits"] else ""),
-            Text(printable(row["problem"] or "; ".join(filter(None, (row["about"], gated)))), style="dim"),
+            Text(printable(row["problem"] or "; ".join(filter(None, (row["about"], choice, gated)))), style="dim"),
         )
     return table
 

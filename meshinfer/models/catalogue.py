@@ -1,7 +1,7 @@
 """The models of this node, and the known models with aliases (`catalogue.toml`).
 
 The list has a small model for a first try, and the most used models for each amount of memory. Any other hub
-repository in mlx-lm's format can be pulled by its full name.
+repository in mlx-lm's or GGUF format can be pulled by its full name.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from importlib.resources import files
 
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
+from meshinfer.models.formats.extras import install_command, installed_extras
 from meshinfer.models.ollama_names import LATEST, models_named
 from meshinfer.models.sources.hub_address import repository_of
+from meshinfer.models.sources.quantisations import is_default, split_tag, typed_name
 from meshinfer.models.store import ModelStore
 
 NAMED_MODELS = 8
@@ -66,6 +68,7 @@ def catalogue(store: ModelStore) -> tuple[CatalogueEntry, ...]:
     for model_id, model in held.items():
         known = _BY_NAME.get(model_id.casefold())
         alias, about = (known.alias, known.about) if known else ("", _origin(store, model_id))
+        about += _lacking(store, model_id)
         stored.append(CatalogueEntry(model_id, alias, held=True, size_bytes=model.file_bytes, about=about))
     available = [
         CatalogueEntry(
@@ -91,6 +94,7 @@ def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
     """The id of the model with this alias, id or address on the hub, or with this name in Ollama's form.
 
     An id among `held` beats the catalogue: the model may have been stored before the catalogue got that name.
+    `owner/name` and `owner/name:Q4_K_M` stand for each other if only one of them is held.
 
     Raises:
         BadInput: `text` is none of these.
@@ -100,6 +104,11 @@ def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
         return ModelId(text)
     if known := _BY_NAME.get(text.casefold()):
         return known.model_id
+    repository, tag = split_tag(text)
+    if is_default(tag) and repository in held:
+        return ModelId(repository)
+    if same := sorted(each for each in held if each.startswith(f"{text}__") and is_default(split_tag(each)[1])):
+        return ModelId(same[0])
     tagged = models_named(text, (known.model_id for known in KNOWN)) if ":" in text else []
     return tagged[0] if len(tagged) == 1 else parse_model_id(text)
 
@@ -149,4 +158,13 @@ def _origin(store: ModelStore, model_id: ModelId) -> str:
         return f"from Ollama's {place}"
     if kind == "peer":
         return "from another node"
-    return f"from {kind} {re.sub(r'@[0-9a-f]{40}$| of [0-9]+ bytes, [0-9]+$', '', place)}" if kind else ""
+    place = re.sub(r"@[0-9a-f]{40}$| of [0-9]+ bytes, [0-9]+$", "", place)
+    if kind == "hub":
+        place = typed_name(place)
+    return f"from {kind} {place}" if kind else ""
+
+
+def _lacking(store: ModelStore, model_id: ModelId) -> str:
+    """A remark about a stored model whose extra this node does not have."""
+    extra = info.card.extra if (info := store.info(model_id)) else ""
+    return f"; runs here after `{install_command(extra)}`" if extra and extra not in installed_extras() else ""

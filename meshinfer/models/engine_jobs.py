@@ -1,4 +1,4 @@
-"""Jobs that need the engine, run in a short-lived process: describing a model, converting a GGUF file.
+"""Jobs that need the engine, run in a short-lived process: describing a model, deriving a GGUF model's small files.
 
 The agent never loads MLX, because importing it takes seconds and memory and sometimes crashes the process. The job's
 process (`python -m meshinfer.runner …`) prints a JSON object on its last line: the result with exit code 0, or an error
@@ -8,6 +8,7 @@ with exit code 1.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -76,6 +77,28 @@ def complete_tokenizer(directory: Path, watch: ProgressObserver) -> None:
     """
     if not (directory / TOKENIZER).exists():
         _run(["tokenizer", str(directory)], 0, "converting the tokenizer", watch)
+
+
+@dataclass(frozen=True, slots=True)
+class DerivedFromGguf:
+    """The result of `derive_from_gguf`."""
+
+    extra: str
+    """The extra that a node needs to run the model; empty if none."""
+    weight_bytes: int
+    """The least memory that its weights take."""
+    notes: tuple[str, ...]
+    """Sentences for the user."""
+
+
+def derive_from_gguf(files: Sequence[Path], directory: Path, watch: ProgressObserver) -> DerivedFromGguf:
+    """Write the config, tokenizer and chat template of the GGUF model in `files` to `directory`. Reads only headers.
+
+    Raises:
+        BadInput: no engine runs the model. Or CorruptModel, DeadlineExceeded, or Stopped.
+    """
+    line = _run(["derive", str(directory), *map(str, files)], 0, "reading the model's tokenizer", watch)
+    return msgspec.json.decode(line, type=DerivedFromGguf)
 
 
 def convert_gguf(

@@ -16,11 +16,20 @@ import msgspec
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import CorruptModel, ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
-from meshinfer.models.formats.filenames import CONFIG, TOKENIZER, is_model_file, is_text_file, is_weights
+from meshinfer.models.formats.filenames import (
+    CONFIG,
+    TOKENIZER,
+    is_gguf_weights,
+    is_model_file,
+    is_stored_weights,
+    is_text_file,
+)
 from meshinfer.models.formats.own_code import is_code
 from meshinfer.wire.messages import ModelFile, ModelInfo
 
 FORMAT = 1
+GGUF_FORMAT = 2
+"""The format of models with GGUF files. Releases that cannot read these refuse the number."""
 MAX_TEXT_BYTES = 256 * 1024 * 1024
 """Limit for all text files of a model together. The largest tokenizers have 40 MB."""
 
@@ -43,7 +52,7 @@ class Provenance:
 class Manifest:
     """A complete, verified model."""
 
-    format: Annotated[int, between(1, FORMAT)]
+    format: Annotated[int, between(1, GGUF_FORMAT)]
     made_by: Annotated[str, sized(1, 64)]
     """The version of meshinfer that wrote this manifest."""
     source: Annotated[str, sized(1, 4096)]
@@ -103,14 +112,14 @@ def check_info(info: ModelInfo, model_id: ModelId) -> None:
     parse_model_id(info.card.model_id)
     names = [file.name for file in info.files]
     for file in info.files:
-        if not is_model_file(file.name) and not is_code(file.name):
+        if not (is_model_file(file.name) or is_gguf_weights(file.name) or is_code(file.name)):
             raise ProtocolError(f"{file.name!r} among the files of {model_id}", expected="a plain name of a model file")
         if not _SHA256.fullmatch(file.sha256):
             raise ProtocolError(f"{file.sha256!r} as the sha256 of {file.name}", expected="64 hex digits")
     # Case is ignored because `A.json` and `a.json` are the same file on a Mac's disk.
     if len({name.casefold() for name in names}) != len(names):
         raise ProtocolError(f"a file listed twice for {model_id}", expected="each once")
-    if CONFIG not in names or TOKENIZER not in names or not any(is_weights(name) for name in names):
+    if CONFIG not in names or TOKENIZER not in names or not any(is_stored_weights(name) for name in names):
         raise ProtocolError(f"the files {names[:8]} for {model_id}", expected=f"{CONFIG}, {TOKENIZER} and weights")
     text_bytes = sum(file.size_bytes for file in text_files(info))
     if text_bytes > MAX_TEXT_BYTES:
@@ -125,6 +134,11 @@ def files_digest(files: Iterable[ModelFile]) -> str:
 def has_code(info: ModelInfo) -> bool:
     """Whether the model comes with its own code. Such a model has no index of pieces."""
     return any(is_code(file.name) for file in info.files)
+
+
+def has_gguf(info: ModelInfo) -> bool:
+    """Whether the model's weights are GGUF files. Earlier releases stored these converted."""
+    return any(is_gguf_weights(file.name) for file in info.files)
 
 
 def text_files(info: ModelInfo) -> tuple[ModelFile, ...]:

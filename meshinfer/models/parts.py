@@ -3,7 +3,7 @@
     HOME/models/.parts/owner--name@<16 hex digits>/
         index    the model's description and the index of its pieces
         held     the pieces that are stored, as bits
-        files/   an mlx-lm directory: weight files have their full size, with holes where other layers would be
+        files/   the model's directory: weight files have their full size, with holes where other layers would be
 
 The node of a further GPU has parts of its own, with `.GPU-…` after the digits: only one process can keep track of a part.
 
@@ -12,7 +12,8 @@ and `engine.mlx.loader` reads nothing else. While pieces arrive, the list is ren
 loaded before the last one is here.
 
 A node that begins with a part of a tensor group has `grouped/` instead of `files/`. Its weight files are grouped
-(`models.divided_tensors`), because the holes between small parts of rows would save no space.
+(`models.divided_tensors`), because the holes between small parts of rows would save no space. GGUF files are never grouped:
+llama.cpp may read the same part later.
 
 A piece is held once its checksum was right; the file `held` lists it after it has been synced. After a kill, pieces that were
 written but not listed yet are found again by their checksums, so they are not fetched twice. Listed pieces are checked
@@ -39,7 +40,7 @@ from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, require_free
 from meshinfer.models.divided_tensors import write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.models.manifest import check_info
+from meshinfer.models.manifest import check_info, has_gguf
 from meshinfer.models.pieces import (
     ENDS,
     EVERY,
@@ -338,7 +339,8 @@ class PartStore:
                     shutil.rmtree(root / _GROUPED)
             files = _files_in(root)
             if is_new := not files.exists():
-                files = root / (_GROUPED if for_rank and any(file.divided for file in index.files) else files.name)
+                is_grouped = for_rank and not has_gguf(info) and any(file.divided for file in index.files)
+                files = root / (_GROUPED if is_grouped else files.name)
             try:
                 for file in info.files:
                     path = files / file.name

@@ -30,7 +30,8 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import DividedTensor, read_range, tensors_of_pieces
-from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.formats import gguf
+from meshinfer.models.formats.filenames import is_gguf_weights, is_weights
 from meshinfer.models.formats.safetensors import read_header, read_tensor_headers
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.planning.model_card import MtpCard
@@ -126,9 +127,13 @@ class PieceIndex:
         for one, two in zip_longest(self.files, other.files):
             if one is None or two is None or replace(one, checksums=b"") != replace(two, checksums=b""):
                 return None
-            if one.checksums != two.checksums and UNKNOWN * len(one.lengths) not in (one.checksums, two.checksums):
+            if one.checksums == two.checksums:
+                files.append(one)
+                continue
+            pairs = list(zip(_each_checksum(one), _each_checksum(two), strict=True))
+            if any(first != second and UNKNOWN not in (first, second) for first, second in pairs):
                 return None
-            files.append(two if one.checksums == UNKNOWN * len(one.lengths) else one)
+            files.append(replace(one, checksums=b"".join(map(max, pairs))))  # UNKNOWN is the least value
         return PieceIndex(tuple(files))
 
     @property
@@ -147,6 +152,10 @@ class PieceIndex:
             if (piece.use in outside or start <= piece.use < end) and piece.is_needed_by(rank, ranks)
         ]
         return tuple(sorted(needed, key=lambda piece: (piece.use, piece.number)))
+
+
+def _each_checksum(file: FilePieces) -> list[bytes]:
+    return [file.checksums[at : at + _CHECKSUM_BYTES] for at in range(0, len(file.checksums), _CHECKSUM_BYTES)]
 
 
 def needed_by_head(index: PieceIndex, head: MtpCard | None) -> tuple[Piece, ...]:
@@ -218,7 +227,16 @@ def make_index(
 def divide(directory: Path, file: ModelFile, uses: Mapping[tuple[str, str], TensorUse]) -> FilePieces:
     """The pieces of a file without their checksums. Reads only the header of a weight file."""
     path = directory / file.name
-    spans, divided = _spans_of_weights(path, uses) if is_weights(file.name) else (_divided(file.size_bytes, EVERY), ())
+    if is_gguf_weights(file.name):
+        ranges = [
+            (each.name, each.offset, each.end) for each in gguf.read_header(path, vocabulary=False).tensors.values()
+        ]
+    elif is_weights(file.name):
+        start = 8 + len(read_header(path)[1])
+        ranges = [(each.name, start + each.begin, start + each.end) for each in read_tensor_headers(path)]
+    else:
+        ranges = []
+    spans, divided = _spans(file, sorted(ranges, key=itemgetter(1, 2)), uses)
     lengths, its_uses = tuple(length for length, _, _ in spans), tuple(use for _, use, _ in spans)
     rows = tuple(rows for _, _, rows in spans)
     return FilePieces(
@@ -232,20 +250,26 @@ def divide(directory: Path, file: ModelFile, uses: Mapping[tuple[str, str], Tens
 
 
 def with_checksums(
-    directory: Path, file: FilePieces, watch: ProgressObserver, done_before: int = 0, total: int = 0
+    directory: Path,
+    file: FilePieces,
+    watch: ProgressObserver,
+    done_before: int = 0,
+    total: int = 0,
+    window: Sequence[int] = (0, 2**63),
 ) -> FilePieces:
-    """Compute the checksums of a file that is complete.
+    """Compute the checksums of a file that is complete, or of its pieces in the range of bytes `window`.
 
     Raises:
         CorruptModel: it is not as long as its pieces.
     """
-    checksums, buffer = bytearray(), piece_buffer()
+    checksums, buffer = _each_checksum(file), piece_buffer()
     path = directory / file.name
-    for offset, length, tensor in tensors_of_pieces(file.lengths, file.divided or ()):
-        read_range(path, offset, buffer[:length], tensor)
-        checksums += checksum_of(buffer[:length])
-        watch(f"indexing {file.name}", done_before + offset + length, total or sum(file.lengths))
-    return replace(file, checksums=bytes(checksums))
+    for number, (offset, length, tensor) in enumerate(tensors_of_pieces(file.lengths, file.divided or ())):
+        if window[0] <= offset < window[1]:
+            read_range(path, offset, buffer[:length], tensor)
+            checksums[number] = checksum_of(buffer[:length])
+            watch(f"indexing {file.name}", done_before + offset + length, total or sum(file.lengths))
+    return replace(file, checksums=b"".join(checksums))
 
 
 def joined(use: int, other: int) -> int:
@@ -278,21 +302,26 @@ def is_needed_by(use: int, rows: int, rank: int, ranks: int) -> bool:
     return not parts or (part * ranks < (rank + 1) * parts and rank * parts < (part + 1) * ranks)
 
 
-def _spans_of_weights(
-    path: Path, uses: Mapping[tuple[str, str], TensorUse]
+def _spans(
+    file: ModelFile, ranges: Sequence[tuple[str, int, int]], uses: Mapping[tuple[str, str], TensorUse]
 ) -> tuple[list[tuple[int, int, int]], tuple[DividedTensor, ...]]:
-    """(length, use, rows) of the pieces of a safetensors file, and its tensors that are divided in several blocks."""
-    start = 8 + len(read_header(path)[1])
-    spans, divided = _divided(start, EVERY), list[DividedTensor]()
+    """(length, use, rows) of the pieces of a file, and its tensors that are divided in several blocks.
+
+    `ranges` are the name, begin and end of its tensors, in order. The padding after a tensor has that tensor's use.
+    """
+    begins = [*(begin for _, begin, _ in ranges), file.size_bytes]
+    spans, divided = _divided(begins[0], EVERY), list[DividedTensor]()
     tensors: list[tuple[int, int, int]] = []
-    for tensor in read_tensor_headers(path):
-        length, (use, parts, blocks) = tensor.end - tensor.begin, uses.get((path.name, tensor.name), TensorUse(EVERY))
+    for (name, begin, end), following in zip(ranges, begins[1:], strict=True):
+        use, parts, blocks = uses.get((file.name, name), TensorUse(EVERY))
         if parts == 1:
-            tensors.append((length, use, 0))
+            tensors.append((following - begin, use, 0))
             continue
-        tensors += [(length // parts, use, MAX_ROW_PARTS * parts + part) for part in range(parts)]
+        tensors += [((end - begin) // parts, use, MAX_ROW_PARTS * parts + part) for part in range(parts)]
+        if following > end:
+            tensors.append((following - end, use, 0))
         if blocks > 1:
-            divided.append(DividedTensor(start + tensor.begin, start + tensor.end, blocks, parts))
+            divided.append(DividedTensor(begin, end, blocks, parts))
     for (use, rows), run in groupby(tensors, key=itemgetter(1, 2)):
         spans += _divided(sum(length for length, _, _ in run), use, rows)
     return spans, tuple(divided)

@@ -6,7 +6,7 @@ A pull of a stored model checks its source for changes:
 |---|---|---|
 | unchanged | intact | nothing is read or fetched |
 | changed | any | the new version replaces the old one, once it is complete and verified |
-| unchanged | damaged | repaired |
+| unchanged | damaged | repaired; a GGUF file that an earlier release has converted is converted again |
 | unreachable | intact | kept, with a note |
 
 The command line and the API both use `pull`. It blocks for minutes, so an event loop must run it in a thread. It reports
@@ -17,7 +17,7 @@ therefore separate (`transfer.whole_files`).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -27,11 +27,12 @@ from meshinfer.models.catalogue import SMOLLM2_ID
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import has_adapter
 from meshinfer.models.formats.own_code import code_files, is_trusted
-from meshinfer.models.manifest import Manifest, Provenance, files_digest
+from meshinfer.models.manifest import Manifest, Provenance, files_digest, has_gguf
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
 from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
+from meshinfer.models.sources.gguf import convert_again
 from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.system.files import sizes_below
 from meshinfer.wire.messages import ModelInfo
@@ -53,6 +54,8 @@ def pull(
     base: str = "",
     check_for_update: bool = True,
     notify: Callable[[str], None] = lambda _: None,
+    mesh_extras: Collection[str] = (),
+    mesh_memory_bytes: int = 0,
 ) -> ModelInfo:
     """Store the model `what`, complete and verified.
 
@@ -70,12 +73,14 @@ def pull(
         base: for an adapter, its base model, instead of the one that its config names.
         check_for_update: if False, the hub is not asked for a newer version than one that is stored or in its cache.
         notify: called with each sentence that the user should read.
+        mesh_extras: the extras of the mesh's nodes. A GGUF model that needs one of them is stored without it.
+        mesh_memory_bytes: if the model is to run at once, all memory of the mesh. A larger GGUF model is refused.
 
     Raises:
         BadInput, UnknownModel: there is no such model, or it cannot run here.
         CorruptModel: a file is damaged.
         PeerLost: the source cannot be reached.
-        NoRoom: the disk is full.
+        NoRoom: the disk is full, or the model is larger than `mesh_memory_bytes`.
         Stopped: `should_stop` returned True.
     """
     watch = ProgressObserver(progress, should_stop)
@@ -87,7 +92,8 @@ def pull(
             return held
     if not check_for_update and not is_path(origin) and (held := store.info(model_id)):
         return held
-    return _Pull(store, watch, describe, trust_code, check_for_update, notify).run(model_id, origin, wheel, base)
+    job = _Pull(store, watch, describe, trust_code, check_for_update, notify, mesh_extras, mesh_memory_bytes)
+    return job.run(model_id, origin, wheel, base)
 
 
 def source_for(
@@ -107,6 +113,8 @@ class _Pull:
     trust_code: bool
     check_for_update: bool
     notify: Callable[[str], None]
+    mesh_extras: Collection[str]
+    mesh_memory_bytes: int
     bases: dict[str, BaseModel] = field(default_factory=dict[str, BaseModel])
 
     def run(
@@ -146,15 +154,24 @@ class _Pull:
                     store.trust_code(model_id)
                 return store.confirm(model_id, provenance)
             staging = replace(
-                made, trusts_code=self.trust_code, provenance=provenance, replaces=held is not None, reusable=intact
+                made,
+                trusts_code=self.trust_code,
+                provenance=provenance,
+                replaces=held is not None,
+                reusable=intact,
+                mesh_extras=self.mesh_extras,
+                mesh_memory_bytes=self.mesh_memory_bytes,
             )
-            info = self._store(source, staging)
+            is_repair = held is not None and state == held.provenance.state
+            info = self._store(source, staging, converts=held is not None and is_repair and not has_gguf(held.info))
         if base and not self.bases:
             self.notify(f"{model_id} is not an adapter alone, so --base has no effect.")
-        if held and held.info.files != info.files:
+        if held and held.info.files != info.files and not is_repair:
             self.notify(f"The source of {model_id} has changed; the new version replaces the stored one.")
         elif held and not is_intact:
             self.notify(f"{model_id} was damaged and is repaired.")
+        if held and has_gguf(info) and not has_gguf(held.info):
+            self.notify("It is now stored in GGUF format, which nodes of earlier releases cannot run.")
         return info
 
     def _keep(self, held: Manifest, why: str, *, is_intact: bool) -> ModelInfo:
@@ -171,10 +188,12 @@ class _Pull:
             self.notify(f"{model_id} stays as it is stored, without a check for a newer version: {why}.")
         return held.info
 
-    def _store(self, source: Source, staging: PartialModel) -> ModelInfo:
+    def _store(self, source: Source, staging: PartialModel, *, converts: bool) -> ModelInfo:
         watch = replace(self.watch, progress=noted(source.model_id, staging.root, self.watch.progress))
         try:
             promised = source.fill(staging, watch)
+            if converts:
+                promised = convert_again(staging, promised, watch)
             info = self.store.publish(staging, promised, self.describe, watch)
         except (BadInput, CorruptModel):
             if staging.provenance.origin.startswith("/") or self.bases:

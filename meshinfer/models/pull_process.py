@@ -41,18 +41,25 @@ STOP_SECONDS = 5.0
 NICE = 10
 """Inference has priority over the hashing of files."""
 _NO_UPDATE = "--no-update"
+_EXTRA = "--mesh-extra="
 _MAX_ERROR_CHARACTERS = 1024
 
 
 async def pull_in_process(
-    what: str, root: Path, progress: Callable[[Progress], None], *, check_for_update: bool = True
+    what: str,
+    root: Path,
+    progress: Callable[[Progress], None],
+    *,
+    check_for_update: bool = True,
+    mesh_extras: Collection[str] = (),
 ) -> ModelId:
     """Pull `what`, a name and not a path, into the model store at `root`. Cancelling stops the process.
 
     Raises:
         MeshinferError: as `pull.pull`.
     """
-    return await _run([str(root), what, *([] if check_for_update else [_NO_UPDATE])], progress)
+    options = [*([] if check_for_update else [_NO_UPDATE]), *(f"{_EXTRA}{extra}" for extra in mesh_extras)]
+    return await _run([str(root), what, *options], progress)
 
 
 async def stage_in_process(
@@ -110,7 +117,7 @@ async def _run(arguments: list[str], progress: Callable[[Progress], None]) -> Mo
 def main(root: Path, what: str, *stage: str) -> None:
     """`stage`: `--stage` and the names of weight files. Then only these are fetched (`models.staged_files`).
 
-    Or `--no-update`, for a pull without `check_for_update`.
+    Or `--no-update`, for a pull without `check_for_update`, and `--mesh-extra=NAME` for each of its `mesh_extras`.
     """
     stopping, shown, next_at = threading.Event(), "", 0.0
     threading.Thread(target=_watch_stdin, args=(stopping,), daemon=True).start()
@@ -148,6 +155,7 @@ def _pull(root: Path, what: str, stage: Collection[str], watch: ProgressObserver
         local=False,
         check_for_update=_NO_UPDATE not in stage,
         notify=lambda note: _print_message({"note": note}),
+        mesh_extras=[option.removeprefix(_EXTRA) for option in stage if option.startswith(_EXTRA)],
     )
     return found.card.model_id
 

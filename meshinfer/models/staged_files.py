@@ -5,6 +5,8 @@
         files/    the text files, and the weight files that are here now
 
 The other nodes fetch their pieces of these files. Then the next weight files replace them (`sources.hub_staging`).
+
+A GGUF file can be larger than the free disk. It is then staged in *windows*: byte ranges, written as `NAME:BEGIN:END`.
 """
 
 from __future__ import annotations
@@ -15,9 +17,9 @@ from pathlib import Path
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.formats.filenames import is_stored_weights
 from meshinfer.models.parts import ModelPart, PartStore, read_description
-from meshinfer.models.pieces import Piece, PieceIndex
+from meshinfer.models.pieces import UNKNOWN, Piece, PieceIndex
 from meshinfer.models.store import ModelStore
 from meshinfer.wire.messages import ModelInfo
 
@@ -35,11 +37,19 @@ class StagedFiles:
     names: frozenset[str]
     """The weight files that are here."""
     part: ModelPart | None
+    window: tuple[int, int] = (0, 2**63)
+    """The range of bytes that is here of these files."""
 
     @property
     def held(self) -> frozenset[int]:
-        here = frozenset(piece.number for piece in self.index.pieces if self._has(piece))
-        return here | self.part.held if self.part else here
+        (begin, end), in_part = self.window, self.part.held if self.part else ()
+        return frozenset(
+            piece.number
+            for piece in self.index.pieces
+            if (
+                begin <= piece.offset < end if piece.file in self.names else self._has(piece) or piece.number in in_part
+            )
+        )
 
     def path(self, piece: Piece) -> Path:
         return self.files / piece.file if self._has(piece) or not self.part else self.part.path(piece)
@@ -48,7 +58,7 @@ class StagedFiles:
         return self.part is not None and not self._has(piece) and self.part.is_grouped(piece)
 
     def _has(self, piece: Piece) -> bool:
-        return piece.file in self.names or not is_weights(piece.file)
+        return piece.file in self.names or not is_stored_weights(piece.file)
 
     def delete_weights(self) -> None:
         for name in self.names:
@@ -68,8 +78,31 @@ def staged_files(model_id: ModelId, store: ModelStore, parts: PartStore, names: 
     part = parts.find(model_id, info.card.digest)
     merged = part.index.merged(index) if part else None
     if merged is None:  # there is no part, or a version divided the files in another way
-        return StagedFiles(root / "files", info, index, frozenset(names), None)
+        merged, part = index, None
+    if window := window_among(names):
+        return StagedFiles(root / "files", info, merged, frozenset(window[:1]), part, window[1:])
     return StagedFiles(root / "files", info, merged, frozenset(names), part)
+
+
+def window_among(names: Collection[str]) -> tuple[str, int, int] | None:
+    """The file, begin and end of the window that `names` consists of; None if these are whole files."""
+    file, *span = next(iter(names), "").split(":")
+    return (file, int(span[0]), int(span[1])) if span else None
+
+
+def windows_of(index: PieceIndex, file: str, at_most_bytes: int) -> list[str]:
+    """Windows of whole pieces that cover a file. Those that were never staged come first, so that a pull continues."""
+    groups: list[list[Piece]] = []
+    for piece in index.pieces:
+        if piece.file != file:
+            continue
+        is_inside = piece.divided is not None and piece.offset > piece.divided.begin  # it is read across the tensor
+        if groups and (is_inside or piece.offset + piece.length - groups[-1][0].offset <= at_most_bytes):
+            groups[-1].append(piece)
+        else:
+            groups.append([piece])
+    groups.sort(key=lambda group: all(piece.checksum != UNKNOWN for piece in group))
+    return [f"{file}:{group[0].offset}:{group[-1].offset + group[-1].length}" for group in groups]
 
 
 def discard_staged(model_id: ModelId, store: ModelStore) -> None:

@@ -1,6 +1,6 @@
 """The models that are stored on this node.
 
-    HOME/models/owner--name/              a model: an mlx-lm directory and its manifest, `meshinfer.json`
+    HOME/models/owner--name/              a model: an mlx-lm directory or GGUF files, and its manifest, `meshinfer.json`
     HOME/models/.partial/owner--name/     an unfinished model: `files/`, `scratch/`, and a note of its `source`
     HOME/models/.locks/owner--name.lock   locked by the process that creates or removes the model
 
@@ -37,7 +37,16 @@ from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
 from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, stored_name
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
-from meshinfer.models.manifest import FORMAT, Manifest, Provenance, check_info, decode_manifest, encode_manifest
+from meshinfer.models.manifest import (
+    FORMAT,
+    GGUF_FORMAT,
+    Manifest,
+    Provenance,
+    check_info,
+    decode_manifest,
+    encode_manifest,
+    has_gguf,
+)
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import Piece, PieceIndex
 from meshinfer.models.progress import ProgressObserver
@@ -79,6 +88,10 @@ class PartialModel:
     """The intact files of that version by name, with their SHA-256."""
     notes: list[str] = field(default_factory=list[str], compare=False)
     """Messages about the model for the user. Sources add them."""
+    mesh_extras: Collection[str] = ()
+    """The extras of the mesh's nodes. A GGUF model that needs one of them is stored also if this node lacks it."""
+    mesh_memory_bytes: int = 0
+    """If the model is pulled in order to run now: all memory of the mesh. A larger GGUF model is refused."""
 
     @property
     def files(self) -> Path:
@@ -217,7 +230,7 @@ class ModelStore:
         return WholeModel(self._place(model_id), info, index) if info and index else None
 
     def path(self, model_id: ModelId) -> Path:
-        """The mlx-lm directory of a stored model.
+        """The directory of a stored model.
 
         Raises:
             UnknownModel: it is not stored here.
@@ -390,7 +403,8 @@ class ModelStore:
         )
         info = ModelInfo(describe(staging.files, model_id, watch), tuple(files), *pulled)
         check_info(info, model_id)
-        manifest = Manifest(FORMAT, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
+        version = GGUF_FORMAT if has_gguf(info) else FORMAT
+        manifest = Manifest(version, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)
         write_index(staging.files, info.files, watch)
         with suppress(OSError):
             os.utime(staging.files / TOKENIZER)  # agents load the text files again when this time changes

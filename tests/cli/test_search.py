@@ -10,8 +10,6 @@ from huggingface_hub import constants
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
-from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer_testing.hub_server import PAGE, HubServer, OnlyHeader, Reply, hub_server
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.models.hub_kit import forget_hub_settings, use_hub
@@ -37,6 +35,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HubServer]:
         "lab/Otter-2-8B-GGUF": (quantised, {"downloads": 70, "gguf": {"architecture": "llama"}}),
         "lab/Otter-3-8B": (weights(4), summary(9000, "otter3")),
         "lab/Otter-3-8B-GGUF": (quantised, {"gguf": {"architecture": "otter3"}}),
+        "lab/Ibis-GGUF": (quantised, {"gguf": {"architecture": "qwen35"}}),
         "lab/Otter-pickled": ({"config.json": b"{}", "pytorch_model.bin": b"x"}, summary(1)),
         "lab/Otter-speech": (weights(1), summary(9999, pipeline_tag="text-to-speech")),
         "lab/Heron-MTP": (weights(1), summary(5, "qwen3_5_mtp")),
@@ -129,8 +128,11 @@ def test_no_match_and_no_words(mesh: ScriptedAgent):
     assert "nothing to search for" in search(mesh, " : ").stderr
 
 
-def test_the_search_knows_the_gguf_architectures_of_the_engine():
-    assert ARCHITECTURES.keys() == GGUF_ARCHITECTURES
+@pytest.mark.usefixtures("hub")
+def test_gguf_repositories_show_their_quantisations_and_whether_they_need_llama_cpp(mesh: ScriptedAgent):
+    rows = {row["id"]: row for row in json.loads(search(mesh, "gguf", "--json").stdout)}
+    assert (rows["lab/Otter-2-8B-GGUF"]["about"], rows["lab/Ibis-GGUF"]["about"]) == ("", "needs llama.cpp")
+    assert (rows["lab/Ibis-GGUF"]["fits"], rows["lab/Ibis-GGUF"]["quantisations"]) == (True, ["Q4_K_M", "Q8_0"])
 
 
 @pytest.mark.usefixtures("hub")

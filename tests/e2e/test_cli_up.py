@@ -89,7 +89,7 @@ def test_bench_reports_measurements_prediction_and_memory(running: RunningAgent,
     assert all(len(summary["values"]) == 2 for summary in point["measured"].values())
     assert point["measured"].keys() >= point["predicted"].keys() >= {"ttft_seconds", "generated_tokens_per_second"}
     (node,) = report["nodes"]
-    weights = (model_store / MODEL / "model.safetensors").stat().st_size
+    weights = (model_store / MODEL / "model.gguf").stat().st_size
     assert weights < node["peak_engine_bytes"] < node["peak_process_bytes"]
 
 

@@ -22,7 +22,7 @@ def mesh(tmp_path: Path, model_store: Path) -> Iterator[LocalMesh]:
 
 
 def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
-    weights = next((mesh.directory / "store").glob("*/model.safetensors"))
+    weights = next((mesh.directory / "store").glob("*/model.gguf"))
     whole = weights.stat().st_size
     os.truncate(weights, whole // 2)
 
@@ -31,7 +31,7 @@ def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
 
     assert refused.value.status_code == 500
     said = str(refused.value)
-    assert "model.safetensors" in said
+    assert "model.gguf" in said
     assert str(whole // 2) in said
     assert f"meshinfer models rm {MODEL}" in said
     assert get(mesh.url("solo"), "/healthz")
@@ -42,7 +42,7 @@ def test_truncated_file_is_reported_with_what_to_do(mesh: LocalMesh) -> None:
 
 
 def test_invalid_header_is_reported(mesh: LocalMesh) -> None:
-    weights = next((mesh.directory / "store").glob("*/model.safetensors"))
+    weights = next((mesh.directory / "store").glob("*/model.gguf"))
     with weights.open("r+b") as file:
         file.seek(8)
         file.write(b"\xff" * 64)

@@ -16,9 +16,10 @@ from meshinfer.models.engine_jobs import describe
 from meshinfer.models.formats.filenames import TEXT_FILES
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
+from meshinfer.models.sources.wheel import SMOLLM2
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import fetch_from_peer
-from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelInfo
+from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
 
 
 def unseen(_: Progress) -> None:
@@ -49,9 +50,9 @@ def test_pulled_model_has_the_expected_card(store: ModelStore, info: ModelInfo) 
     assert (card.model_type, card.layer_count, card.hidden_size, card.vocab_size) == ("llama", 30, 576, 49152)
     assert card.tied_embeddings
     assert card.cut_points == tuple(range(1, 30))
-    # Q4_1 blocks of 32 weights take 20 bytes, and the embedding has 8 bits: nothing was converted.
-    assert 98e6 < sum(file.size_bytes for file in info.files) < 102e6
-    assert not (store.root / ".partial" / "smollm2-135m").exists(), "neither wheel nor GGUF is kept"
+    assert ModelFile("model.gguf", SMOLLM2.gguf_bytes, SMOLLM2.gguf_sha256) in info.files
+    assert card.engine_names == ("mlx", "llama")
+    assert not (store.root / ".partial" / "smollm2-135m").exists(), "the wheel is not kept"
 
 
 KILLED = """
@@ -59,21 +60,21 @@ import os, sys
 from pathlib import Path
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-def die_converting(progress):
-    if progress.what.startswith("converting"):
+def die_reading(progress):
+    if progress.what.startswith("reading"):
         os.kill(os.getpid(), 9)
-pull("smollm2-135m", ModelStore(Path(sys.argv[1])), die_converting)
+pull("smollm2-135m", ModelStore(Path(sys.argv[1])), die_reading)
 """
 
 
-def test_killed_conversion_continues_without_another_download(tmp_path: Path, store: ModelStore) -> None:
+def test_killed_pull_continues_without_another_download(tmp_path: Path, store: ModelStore) -> None:
     killed = subprocess.run([sys.executable, "-c", KILLED, tmp_path], check=False, timeout=250)
     assert killed.returncode == -signal.SIGKILL
     again, seen = ModelStore(tmp_path), list[Progress]()
     assert again.held() == ()
     info = pull("smollm2-135m", again, seen.append)
     assert not [moment for moment in seen if moment.what.startswith(("downloading", "unpacking"))]
-    assert info == store.info("smollm2-135m"), "the conversion gives the same bytes each time"
+    assert info == store.info("smollm2-135m"), "the derived files are the same each time"
 
 
 async def test_model_can_be_fetched_from_a_peer(store: ModelStore, info: ModelInfo, tmp_path: Path) -> None:

@@ -69,6 +69,8 @@ class _FoundModel(TypedDict):
     size_bytes: int
     problem: str
     """Why it cannot run here; empty if no reason is known."""
+    extra: str
+    """The extra that a node needs to run it; empty if none is known."""
 
 
 class _FoundAnswer(TypedDict):

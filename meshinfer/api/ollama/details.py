@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from meshinfer.models.formats.gguf import BLOCK_SIZES
+from meshinfer.models.formats.gguf import GGML_TYPES, kind_of
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 
 _AFFINE = re.compile(r"q(\d+)g(\d+)")
 _BITS = {"mxfp4": 4.25, "nvfp4": 4.5, "mxfp8": 8.25} | {
-    kind: 8 * size / weights for kind, (weights, size) in BLOCK_SIZES.items()
+    kind_of(number): 8 * size / weights for number, (_, weights, size) in GGML_TYPES.items()
 }
 """Bits per weight with its share of the scales, which are packed as well."""
 _FLOATS = {"bfloat16": "BF16", "float16": "F16", "float32": "F32"}
@@ -28,7 +28,7 @@ def details(card: ModelCard | None) -> dict[str, Any]:
             "parameter_size": _size(parameter_count(card)),
             "quantization_level": _level(card.weight_kind),
         }
-    return {"parent_model": "", "format": "safetensors", **known}
+    return {"parent_model": "", "format": "gguf" if card and card.engines else "safetensors", **known}
 
 
 def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
@@ -42,6 +42,8 @@ def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
         "general.architecture": kind,
         "general.basename": card.model_id.rpartition("/")[2],
         "general.parameter_count": parameter_count(card),
+        "meshinfer.engines": ", ".join(card.engine_names),
+        "meshinfer.extra": card.extra,
         f"{kind}.attention.head_count": card.attention_heads,
         f"{kind}.block_count": card.layer_count,
         f"{kind}.context_length": context_tokens,
@@ -85,4 +87,4 @@ def _size(count: int) -> str:
 
 def _level(kind: str) -> str:
     affine = _AFFINE.fullmatch(kind)
-    return f"Q{affine[1]}" if affine else _FLOATS.get(kind, kind.upper())
+    return f"Q{affine[1]}" if affine else _FLOATS.get(kind, kind.removesuffix("_gguf").upper())

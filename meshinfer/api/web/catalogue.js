@@ -13,7 +13,7 @@ import { beginPull, Pull, unfinishedPulls } from "./pulls.js";
 // the activations.
 const MEMORY_PER_FILE_BYTE = 1.1;
 const WORKING_BYTES = 128 * 2 ** 20;
-const HUB_SEARCH = "https://huggingface.co/models?library=mlx&pipeline_tag=text-generation&sort=downloads&search=";
+const HUB_SEARCH = "https://huggingface.co/models?pipeline_tag=text-generation&sort=downloads&search=";
 
 /** `{ids, lacking}`: the fewest nodes that hold files of this size once idle models have made way, and the bytes that all of them lack. */
 function estimateFit(fileBytes, { nodes, nodeId }) {
@@ -86,7 +86,7 @@ export function Catalogue() {
     <p class="hint">
       ${name && !isName && offers.length === 0 ? "No model in the list matches. " : "What fits is estimated from the size. "}
       <a href=${HUB_SEARCH + encodeURIComponent(name)} target="_blank" rel="noopener noreferrer">Search Hugging Face</a>${" "}
-      for more, and paste a model's name or address above.
+      for more, and paste a model's name or address above. MLX and GGUF models work; owner/name:Q8_0 selects a quantisation.
     </p>
   </section>`;
 }
@@ -95,6 +95,7 @@ function Offer({ model, live }) {
   const [open, setOpen] = useState(false);
   const { ids, lacking } = model.fit;
   const where = ids.length > 3 ? count(ids.length, "laptop") : listed(ids.map(nodeName));
+  const lacksExtra = Boolean(model.extra) && !Object.values(live.nodes).some((node) => node.extras?.includes(model.extra));
   const isOnHub = !model.program && model.model_id.includes("/"); // the sizes of layers can be read there before a download
   // A disk that cannot take the whole model may still take this node's layers.
   const spread = ids.length > 1 && (live.nodes[live.nodeId]?.disk_free_bytes ?? Infinity) < model.size_bytes;
@@ -105,7 +106,7 @@ function Offer({ model, live }) {
     </li>`;
   }
   return html`<li class=${lacking ? "unusable" : null}>
-    <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint">${model.about}</p></div>
+    <div><h3>${model.alias} <small>${bytes(model.size_bytes)}</small></h3><p class="hint">${model.about}${lacksExtra && said("; needs `meshinfer engine install`")}</p></div>
     <span class=${`tag ${lacking ? "" : "good"}`}>${lacking ? `Needs ${bytes(lacking)} more memory` : `Fits ${ids.length > 1 ? "across" : "on"} ${where}`}</span>
     <div class="row get">
       ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}

@@ -69,7 +69,9 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+=@,() -]{0,127}")
 SHARD = re.compile(r"(.+?)-(\d+)-of-(\d+)\.(safetensors|gguf)")
 """One file of a numbered set."""
 _GGUF_WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.gguf")
-_GGUF_TYPE = re.compile(r"(?<![A-Za-z0-9])(I?Q\d\w*|BF16|F16|F32|MXFP4\w*|TQ\d\w*)(?=[-.]|$)", re.IGNORECASE)
+_GGUF_TYPE = re.compile(
+    r"(?<![A-Za-z0-9])([IT]?Q\d\w*|BF16|FP?16|FP?32|F8_E4M3|FP8|(?:MX|NV)FP4\w*)(?=[-.]|$)", re.IGNORECASE
+)
 _MAX_SHARDS = 1024
 """As many files as a manifest can list."""
 _PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
@@ -78,7 +80,8 @@ _PICKLES = ("*.bin", "*.pt", "*.pth", "*.pkl", "*.ckpt")
 def is_model_file(name: str) -> bool:
     """Whether a file of this name, relative to the model's directory, can belong to a model.
 
-    For weights, `models.formats.weight_files` decides which of them do.
+    For weights, `models.formats.weight_files` decides which of them do. GGUF files get their names in the store
+    (`is_gguf_weights`).
     """
     directory, _, own = name.rpartition("/")
     if directory:
@@ -86,7 +89,7 @@ def is_model_file(name: str) -> bool:
     return (
         _NAME.fullmatch(name) is not None
         and name.casefold() != MANIFEST
-        and any(fnmatchcase(name, kind) for kind in KINDS)
+        and any(fnmatchcase(name, kind) for kind in (*KINDS, GGUF_VOCABULARY))
     )
 
 
@@ -106,13 +109,18 @@ def stored_name(path: Path) -> str:
 
 
 def is_weights(name: str) -> bool:
-    """Whether a file of this name contains tensors."""
+    """Whether a file of this name contains tensors in safetensors format."""
     return fnmatchcase(name, WEIGHTS_PATTERN)
 
 
 def is_gguf_weights(name: str) -> bool:
     """Whether this is the name of a GGUF file in the store (`models.formats.gguf.stored_gguf_names`)."""
     return _GGUF_WEIGHTS.fullmatch(name) is not None
+
+
+def is_stored_weights(name: str) -> bool:
+    """Whether this file of a stored model contains tensors, in either format."""
+    return is_weights(name) or is_gguf_weights(name)
 
 
 def gguf_type(name: str) -> str:

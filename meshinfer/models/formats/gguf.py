@@ -19,10 +19,15 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.models.formats.filenames import SHARD, is_gguf_weights, missing_shards, shard_set
-
-GGUF_ARCHITECTURES = frozenset({"gemma2", "gemma3", "gpt-oss", "llama", "phi3", "qwen2", "qwen3", "qwen3moe"})
-"""Those that MLX runs. A search needs them without starting it."""
+from meshinfer.models.formats.adapters import STORED_ADAPTER
+from meshinfer.models.formats.filenames import (
+    GGUF_VOCABULARY,
+    SHARD,
+    WEIGHTS_PATTERN,
+    is_gguf_weights,
+    missing_shards,
+    shard_set,
+)
 
 # type number: (name, values per block, bytes per block)
 TENSOR_TYPES = {
@@ -55,6 +60,10 @@ _MAX_COUNT = 2**24
 """Limit for the entries of a metadata array: four times the merges of the largest vocabulary."""
 _MAX_TEXT_BYTES = 2**24
 _CHUNK_BYTES = 256 * 1024
+
+
+class IncompleteHeader(CorruptModel):
+    """A file ends inside its header. More of a download may complete it."""
 
 
 class GgufValueType(IntEnum):
@@ -137,6 +146,8 @@ class GgufHeader:
 
 def stored_gguf(directory: Path) -> tuple[Path, ...]:
     """The GGUF files of the stored model or part in `directory`, in order. Empty for a model in another format."""
+    if any(path.name != STORED_ADAPTER for path in directory.glob(WEIGHTS_PATTERN)):  # a user's folder with both
+        return ()
     return tuple(sorted(path for path in directory.glob("model*.gguf") if is_gguf_weights(path.name)))
 
 
@@ -217,13 +228,13 @@ def read_header(source: Path, size_bytes: int | None = None, *, vocabulary: bool
     data = -(-header_bytes // alignment) * alignment
     offsets = {name: data + offset for name, offset in offsets.items()}
     header = GgufHeader(metadata, types, shapes, offsets, value_types, dict.fromkeys(shapes, source), header_bytes)
-    for tensor in header.tensors.values():
-        if tensor.end > size:
-            raise CorruptModel(
-                f"{source} is cut short: tensor {tensor.name!r} ends at byte {tensor.end} of {size}",
-                expected="a whole GGUF file",
-                do="fetch it again",
-            )
+    end = 0
+    for tensor in sorted(header.tensors.values(), key=lambda tensor: (tensor.offset, tensor.end)):
+        if tensor.offset < end:
+            raise CorruptModel(f"{source} has tensors that overlap, such as {tensor.name[:80]!r}", do="fetch it again")
+        end = tensor.end
+    if end > size:
+        raise CorruptModel(f"{source} is cut short: it has {size:,} of {end:,} bytes", do="fetch it again")
     return header
 
 
@@ -236,8 +247,11 @@ class _Reader:
     def take(self, length: int) -> bytes:
         data = self._file.read(length) if length <= self._size else b""
         if len(data) != length:
-            raise CorruptModel(f"{self._source} ends inside its header", expected="a whole GGUF file")
+            raise self._incomplete()
         return data
+
+    def _incomplete(self) -> IncompleteHeader:
+        return IncompleteHeader(f"{self._source} is cut short: it ends inside its header", do="fetch it again")
 
     def number(self, code: str, at_most: int = 2**63) -> int:
         (value,) = struct.unpack(code, self.take(struct.calcsize(code)))
@@ -298,7 +312,7 @@ class _Reader:
         for _ in range(count):
             length = int.from_bytes(prefix := read(8), "little")
             if len(prefix) < 8 or length > _MAX_TEXT_BYTES or len(data := read(length)) < length:
-                raise CorruptModel(f"{self._source} ends inside its header", expected="a whole GGUF file")
+                raise self._incomplete()
             texts.append(data.decode("utf-8", "surrogateescape"))  # tokens that are not UTF-8 must stay distinct
         return texts
 
@@ -319,7 +333,7 @@ def gguf_models_in(directory: Path) -> list[Path]:
     first: dict[str, Path] = {}
     for path in sorted(directory.iterdir()):
         name = path.name.casefold()
-        is_other = "mmproj" in name or name == "tokenizer.gguf" or name.endswith((".part", ".partial", ".incomplete"))
+        is_other = "mmproj" in name or name == GGUF_VOCABULARY or name.endswith((".part", ".partial", ".incomplete"))
         if not is_other and is_gguf(path):
             first.setdefault(name_of_whole(path), path)
     return list(first.values())

@@ -1,4 +1,4 @@
-"""Checks that a directory contains a complete model that mlx-lm can run, without code that this node does not trust.
+"""Checks that a directory contains a complete model that an engine can run, without code that this node does not trust.
 
 Every model is checked before it enters the store, whatever its source. The checks read only file names, the config and
 tensor headers, so they take milliseconds even for hundreds of gigabytes. The digests of the files are checked in `store`.
@@ -28,6 +28,7 @@ from meshinfer.models.formats.filenames import (
     is_weights,
     stored_name,
 )
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.own_code import check_code, code_files, names_code
 from meshinfer.models.formats.weight_files import find_weight_files
@@ -49,6 +50,9 @@ def check_model(directory: Path, *, trusts_code: bool = False) -> None:
         raise BadInput(
             f"{directory} has no {CONFIG}", expected="an mlx-lm directory", do="name the directory that holds it"
         )
+    if gguf := stored_gguf(directory):  # the rest was checked when its config was derived
+        read_model_header(gguf, vocabulary=False)
+        return
     check_config(read_json(directory / CONFIG), str(directory), names=names, trusts_code=trusts_code)
     check_names(names, where=str(directory))
     find_weight_files(directory)
@@ -119,7 +123,7 @@ def named_files(directory: Path) -> list[Path]:
     """The files of a directory that can belong to a model by their names, sorted by name. Code only if it is needed."""
     paths = [*directory.iterdir(), *(directory / TEMPLATES).glob("*.jinja")]
     files = [path for path in paths if is_model_file(stored_name(path)) and path.is_file()]
-    return sorted([*files, *code_files(directory)])
+    return sorted([*files, *stored_gguf(directory), *code_files(directory)])
 
 
 def model_files(directory: Path) -> list[Path]:
@@ -128,6 +132,8 @@ def model_files(directory: Path) -> list[Path]:
     Raises:
         CorruptModel, BadInput: see `find_weight_files`.
     """
+    if stored_gguf(directory):
+        return named_files(directory)
     weights = find_weight_files(directory).all
     return [path for path in named_files(directory) if path.name in weights or not is_weights(path.name)]
 

@@ -23,10 +23,11 @@ from meshinfer.models.ollama_names import ollama_id
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import DirectorySource, FindBase, file_names, no_base
 from meshinfer.models.sources.gguf import GgufSource
-from meshinfer.models.sources.hub_address import HUB_PREFIXES
+from meshinfer.models.sources.hub_address import HUB_PREFIXES, is_tagged, repository_of
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.ollama import OllamaSource
 from meshinfer.models.sources.other_stores import OllamaModel, find_model, ollama_models_in, read_ollama_manifest
+from meshinfer.models.sources.quantisations import quantisation_of, same_quantisation, split_tag
 from meshinfer.models.sources.wheel import SMOLLM2, WheelSource
 from meshinfer.models.store import ModelStore, PartialModel
 
@@ -73,7 +74,7 @@ class SharingSource(Source, Protocol):
 
 def is_path(what: str) -> bool:
     """Whether `what` has the form of a path. `owner/name` does not, even if such a directory exists."""
-    if "://" in what or what.casefold().startswith(HUB_PREFIXES):
+    if "://" in what or what.casefold().startswith(HUB_PREFIXES) or is_tagged(what):
         return False
     return what.startswith(("/", "./", "../", "~")) or what in {".", ".."} or what.casefold().endswith((".gguf", "/"))
 
@@ -94,6 +95,9 @@ def locate(what: str, store: ModelStore, as_id: str | None, *, local: bool) -> t
         path = _model_at(path.resolve() if ".." in path.parts else path, by_name=chosen_id is None)
         return chosen_id or _id_at(path), str(path)
     held = _held(what, store)
+    if held and (other := _other_quantisation(what, held)):
+        found = find_model(other)
+        return chosen_id or other, str(found.path) if found and not found.is_hub_snapshot else other
     # In the hub's cache, a file has another path in each revision.
     if (found := find_model(what)) and (held is None or is_same_place(held.origin, str(found.path))):
         is_repository = found.is_hub_snapshot and held is None
@@ -166,6 +170,17 @@ def _held(name: str, store: ModelStore) -> Manifest | None:
     with suppress(BadInput):
         return store.manifest(parse_model_name(name, [model.model_id for model in store.held()]))
     return None
+
+
+def _other_quantisation(name: str, held: Manifest) -> ModelId | None:
+    """The id that `owner/name:Q4_K_M` gets if `held`, the stored `owner/name`, is known to have another quantisation."""
+    model_id = repository_of(name.strip())
+    repository, tag = split_tag(model_id)
+    if held.info.card.model_id != repository:
+        return None
+    pulled = split_tag(held.info.repository.rpartition("@")[0])[1] or held.origin.rpartition("/")[2]
+    wanted, stored = quantisation_of(tag), quantisation_of(pulled)
+    return parse_model_id(model_id) if wanted and stored and not same_quantisation(wanted, stored) else None
 
 
 def _model_at(path: Path, *, by_name: bool) -> Path:

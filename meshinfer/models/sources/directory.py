@@ -33,6 +33,7 @@ from meshinfer.models.formats.filenames import (
     TOKENIZER,
     WEIGHTS_INDEX,
     is_pickle,
+    is_stored_weights,
     is_text_file,
     is_weights,
     stored_name,
@@ -134,11 +135,11 @@ def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, 
     files = model_files(directory)
     if not (directory / TOKENIZER).exists():
         (staging.files / TOKENIZER).unlink(missing_ok=True)  # of an earlier attempt, since which files may have changed
-    _take_texts([path for path in files if not is_weights(path.name)], staging, watch)
+    _take_texts([path for path in files if not is_stored_weights(path.name)], staging, watch)
     staging.record_trust()
     complete_tokenizer(staging.files, watch)
     for path in files:
-        if is_weights(path.name):
+        if is_stored_weights(path.name):
             take_file(path, path.name, staging, watch, is_immutable=is_immutable)
 
 

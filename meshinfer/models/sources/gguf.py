@@ -1,26 +1,33 @@
-"""Pulls a model from a GGUF file, or from all files of a split one. The engine makes a directory in mlx-lm's form of it, in
-which quantised weights keep their bytes.
+"""Pulls a model from a GGUF file, or from all files of a split one. The files are stored as they are.
+
+Config, tokenizer and chat template are derived from the header, before any weights are copied or downloaded.
 """
 
 from __future__ import annotations
 
 import shutil
 import tempfile
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.base.ids import ModelId
+from meshinfer.base.units import format_bytes
+from meshinfer.models import engine_jobs
+from meshinfer.models.digests import verify_download
 from meshinfer.models.disk import require_free
-from meshinfer.models.engine_jobs import convert_gguf
-from meshinfer.models.formats.gguf import gguf_parts, read_header
+from meshinfer.models.formats.extras import require_extra
+from meshinfer.models.formats.filenames import CONFIG, is_text_file
+from meshinfer.models.formats.gguf import gguf_parts, read_model_header, stored_gguf, stored_gguf_names
+from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.local_files import state_of
+from meshinfer.models.sources.local_files import blob_digest, state_of, take_file
+from meshinfer.models.sources.quantisations import typed_name
 from meshinfer.models.store import PartialModel
 
-_MAGIC = b"GGUF"
 _OTHER_FILES_BYTES = 64 * 1024**2
 """An upper bound for the size of the tokenizer and the config."""
 
@@ -35,50 +42,98 @@ class GgufSource:
 
     def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`."""
-        del watch, held
-        self._require_file()
+        del watch
+        version = self._version()
+        if held and not held.provenance.state and held.source.endswith(version):  # all that earlier releases recorded
+            return ""
         return state_of(gguf_parts(self.file))
 
-    def _require_file(self) -> None:
+    def _version(self) -> str:
         if not self.file.is_file():
             raise BadInput(f"there is no file {self.file}", expected="a GGUF file")
+        status = self.file.stat()
+        return f" of {status.st_size} bytes, {status.st_mtime_ns}"
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
-        """Convert the file.
+        """Take the file. Raises as `take_gguf`, or BadInput if there is no such file."""
+        staging.begin(f"gguf {self.file}{self._version()}")
+        return take_gguf(gguf_parts(self.file), staging, watch)
 
-        Raises:
-            BadInput: there is no such file.
-            CorruptModel: the file is not in GGUF format, or a part of it is missing.
-            MeshinferError: the engine cannot convert it.
-        """
-        self._require_file()
-        status = self.file.stat()
-        staging.begin(f"gguf {self.file} of {status.st_size} bytes, {status.st_mtime_ns}")
-        convert_into(self.file, staging, watch)
-        return {}
+
+def take_gguf(parts: Sequence[Path], staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+    """Put the model in these files into `staging`. Returns the SHA-256 of those that another program has named by it.
+
+    Raises as `derive_files`, or NoRoom if the disk has too little space for a copy.
+    """
+    derive_files(parts, staging, watch)
+    names = dict(zip(parts, stored_gguf_names(len(parts)), strict=True))
+    for part, name in names.items():
+        take_file(part, name, staging, watch)
+    return {name: digest for part, name in names.items() if (digest := blob_digest(part))}
+
+
+def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressObserver, *, runs: bool = True) -> None:
+    """Check the headers of a model's files, and write what follows from them into `staging`. Reads no tensors.
+
+    Raises:
+        CorruptModel: a file is truncated or not in GGUF format, or a part is missing.
+        BadInput: no engine runs the model.
+        NoRoom: its weights are larger than `staging.mesh_memory_bytes`.
+        MissingExtra: `runs` is true, and no known node has the extra that the model needs.
+    """
+    read_model_header(parts, vocabulary=False)  # reports damage without the start of a process
+    weights = stored_gguf_names(len(parts))
+    for left in staging.files.iterdir():  # of an earlier attempt, perhaps one of a release that converted the file
+        if left.name not in weights:
+            shutil.rmtree(left) if left.is_dir() else left.unlink(missing_ok=True)
+    derived = engine_jobs.derive_from_gguf(parts, staging.files, watch)
+    if 0 < staging.mesh_memory_bytes < derived.weight_bytes:
+        name = typed_name(staging.model_id)
+        raise NoRoom(
+            f"{name} needs {format_bytes(derived.weight_bytes)} for its weights, "
+            f"but this mesh has {format_bytes(staging.mesh_memory_bytes)} of memory",
+            do=f"choose a smaller quantisation or add a node; `meshinfer pull {name}` stores it anyway",
+        )
+    if runs and derived.extra not in staging.mesh_extras:
+        require_extra(derived.extra, typed_name(staging.model_id))
+    staging.notes.extend(derived.notes)
+
+
+def convert_again(staging: PartialModel, promised: Mapping[str, str], watch: ProgressObserver) -> Mapping[str, str]:
+    """Give the GGUF files in `staging` the converted form of earlier releases, to repair a model that these have stored.
+
+    So their nodes can still run it. Returns the digests that are still promised.
+    """
+    parts = stored_gguf(staging.files)
+    if not parts or mlx_refusal(read_model_header(parts, vocabulary=False)):
+        return promised
+    for part in parts:
+        if part.name in promised:
+            verify_download(part, f"{part.name} of {staging.model_id}", promised[part.name], watch)
+    staging.begin(staging.source)  # the hub does not have the converted files
+    original = staging.scratch / "original"
+    shutil.rmtree(original, ignore_errors=True)
+    staging.files.rename(original)
+    staging.files.mkdir()
+    convert_into(original / parts[0].name, staging, watch, take_source=True)
+    for name, (_, sha256) in staging.reusable.items():
+        if is_text_file(name) and name != CONFIG:
+            staging.reuse(name, sha256)
+    return {}
 
 
 def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, take_source: bool = False) -> None:
-    """Convert a GGUF file into `staging.files`. A conversion that is killed leaves nothing there.
+    """Convert a GGUF file into `staging.files`, in mlx-lm's form. A conversion that is killed leaves nothing there.
 
     With `take_source`, this pull does not need the file any more: if it is the only one, it is changed and not copied.
     """
     parts = gguf_parts(file)
-    for part in parts:
-        with part.open("rb") as opened:
-            magic = opened.read(len(_MAGIC))
-        if magic != _MAGIC:
-            raise CorruptModel(f"{part} begins with {magic!r}", expected=f"{_MAGIC!r}, as every GGUF file")
+    header = read_model_header(parts, vocabulary=False)
     if any(staging.files.iterdir()):
         return  # an earlier attempt has already converted it
-    if read_header(parts[0]).metadata.get("general.type") == "adapter":
-        raise BadInput(
-            f"{file.name} is a LoRA adapter in GGUF format, which cannot be applied",
-            do="pull the adapter's directory as PEFT or mlx-lm saved it",
-        )
     # A file with several names may be a link into the hub's cache, which must stay as it is.
     take_source = take_source and len(parts) == 1 and file.stat().st_nlink == 1
-    size = 0 if take_source else sum(read_header(part).tensor_bytes() for part in parts)
+    size = 0 if take_source else header.tensor_bytes()
     require_free(staging.root, size + _OTHER_FILES_BYTES, f"converting {file.name}")
     for left in staging.scratch.glob("converted-*"):
         shutil.rmtree(left, ignore_errors=True)
@@ -86,6 +141,6 @@ def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, 
     unfinished = Path(tempfile.mkdtemp(prefix="converted-", dir=staging.scratch))
     with suppress(OSError):  # a disk without modes
         unfinished.chmod(0o755)
-    convert_gguf(file, unfinished, watch, take_source=take_source)
+    engine_jobs.convert_gguf(file, unfinished, watch, take_source=take_source)
     staging.files.rmdir()
     unfinished.rename(staging.files)

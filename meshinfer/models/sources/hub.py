@@ -39,6 +39,7 @@ from meshinfer.models.formats.filenames import (
     TOKENIZER,
     WEIGHTS_INDEX,
     is_model_file,
+    is_stored_weights,
     is_text_file,
     is_weights,
 )
@@ -49,11 +50,13 @@ from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
+from meshinfer.models.sources.gguf import take_gguf
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint
-from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files
+from meshinfer.models.sources.hub_gguf import fetch_gguf, gguf_files, tagged_id
 from meshinfer.models.sources.hub_repository import MAIN, HubFile, HubRepository
 from meshinfer.models.sources.local_files import blob_digest
 from meshinfer.models.sources.other_stores import newest_snapshot
+from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.models.store import PartialModel
 from meshinfer.system.files import clone
 
@@ -64,6 +67,7 @@ class HubSource:
 
     model_id: ModelId
     repository: str
+    """`owner/name`, or the id of one of its GGUF models (`quantisations`)."""
     find_base: FindBase = field(default=no_base, compare=False, repr=False)
     prefers_cache: bool = field(default=False, compare=False, repr=False)
     """Whether a revision that is complete in the hub's cache is taken without asking the hub."""
@@ -76,12 +80,17 @@ class HubSource:
 
     def fingerprint(self, watch: ProgressObserver, held: Manifest | None) -> str:
         """See `ChangingSource`. A new revision with the same files of the model is no change."""
+        pulled, _, pulled_revision = (
+            held.info.repository or held.source.removeprefix("hub ") if held else ""
+        ).rpartition("@")
+        if split_tag(pulled)[0] == self.repository:
+            self.repository = pulled  # a stored model keeps its quantisation
         repository = HubRepository(self.repository)
         if self.prefers_cache:
             with suppress(MeshinferError):
                 self._cached = self._in_cache(PeerLost("not in the cache"))
                 return self._cached.name
-        watch(f"asking {endpoint()} for {self.repository}")
+        watch(f"asking {endpoint()} for {repository.name}")
         try:
             self._revision, self._listed = repository.list_files(watch)
         except PeerLost as lost:
@@ -90,8 +99,7 @@ class HubSource:
             self._cached = self._in_cache(lost)
             return self._cached.name
         names = [file.name for file in self._listed]
-        source = f"{self.repository}@{self._revision}"
-        is_held = held and source in (held.info.repository, held.source.removeprefix("hub "))
+        is_held = (split_tag(pulled)[0], pulled_revision) == (repository.name, self._revision)
         if held and is_held and self._revision != MAIN and not has_adapter(names):
             return held.provenance.state
         files = gguf_files(self._listed, self.repository) or [
@@ -102,7 +110,7 @@ class HubSource:
         if self._revision == MAIN:  # a mirror that names no revision
             files = repository.measure(MAIN, files, watch)
         state = digest_hex(*(f"{file.name} {file.etag or self._revision}".encode() for file in files))
-        if is_adapter_alone(names):
+        if is_adapter_alone(names) and not repository.tag:
             state += self.find_base(base_on_hub(repository, self._revision, self._listed, watch), None).state
         return state
 
@@ -120,16 +128,17 @@ class HubSource:
             return self._from_cache(self._cached, staging, watch)
         repository, revision, listed = HubRepository(self.repository), self._revision, self._listed
         names = [file.name for file in listed]
-        if is_adapter_alone(names):
+        if is_adapter_alone(names) and not repository.tag:
             with tempfile.TemporaryDirectory(prefix="meshinfer-adapter-") as temporary:
                 adapter = self._fetch_adapter(Path(temporary), watch)
                 base = self.find_base(adapter.base, None)
                 take_directory(adapter.file.parent, base, f"hub {self.repository}@{revision}", staging, watch)
             return {}
         if ggufs := gguf_files(listed, self.repository):
-            fetch_gguf(repository, revision, repository.measure(revision, ggufs, watch), staging, watch)
+            self._files = tuple(repository.measure(revision, ggufs, watch))
+            fetch_gguf(repository, revision, self._files, staging, watch)
             self.transfer = repository.last_transfer
-            return {}
+            return {file.stored_name: file.sha256 for file in self._files if file.sha256}
         wanted = prepare(repository, revision, listed, staging, watch)
         adapter = self._fetch_adapter(staging.scratch, watch) if has_adapter(names) else None
         files = repository.fetch(revision, wanted, staging, watch)
@@ -153,11 +162,11 @@ class HubSource:
         with suppress(OSError):
             for path in (root / "blobs", root / "refs", snapshot):
                 path.mkdir(parents=True, exist_ok=True)
-            for file in sorted(self._files, key=lambda file: not is_weights(file.name)):
-                blob, name, own = root / "blobs" / file.etag, snapshot / file.name, directory / file.name
+            for file in sorted(self._files, key=lambda file: not is_stored_weights(file.stored_name)):
+                blob, name, own = root / "blobs" / file.etag, snapshot / file.name, directory / file.stored_name
                 if file.etag.isalnum() and not name.exists() and own.exists():
-                    name.parent.mkdir(exist_ok=True)
-                    if not blob.exists() and not is_weights(file.name):
+                    name.parent.mkdir(parents=True, exist_ok=True)
+                    if not blob.exists() and not is_stored_weights(file.stored_name):
                         Path(shutil.copyfile(own, blob.with_suffix(".meshinfer"))).rename(blob)
                     elif not blob.exists() and not clone(own, blob):
                         os.link(own, blob)
@@ -175,11 +184,14 @@ class HubSource:
 
     def _in_cache(self, lost: PeerLost) -> Path:
         """A revision that is complete in the hub's cache. Raises `lost` if there is none."""
-        cache = HubRepository(self.repository).cache
+        repository = HubRepository(self.repository)
+        cache = repository.cache
         try:
+            if (snapshot := newest_snapshot(cache)) and self._gguf_in(snapshot):
+                return snapshot
             directory = None if (cache / "refs" / MAIN).exists() else newest_snapshot(cache)
             directory = directory or Path(
-                snapshot_download(self.repository, local_files_only=True, allow_patterns=list(KINDS))
+                snapshot_download(repository.name, local_files_only=True, allow_patterns=list(KINDS))
             )
             if not is_adapter_alone(file_names(directory)):
                 check_model(directory, trusts_code=True)
@@ -191,7 +203,15 @@ class HubSource:
             ) from None
         return directory
 
+    def _gguf_in(self, snapshot: Path) -> list[HubFile]:
+        """The model's GGUF files in a directory of the hub's cache. Raises as `gguf_files`."""
+        names = (path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*") if path.is_file())
+        return gguf_files([HubFile(name, None, "") for name in names], self.repository)
+
     def _from_cache(self, directory: Path, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+        if ggufs := self._gguf_in(directory):
+            staging.begin(f"hub {tagged_id(HubRepository(self.repository), ggufs[0].name)}@{directory.name}")
+            return take_gguf([directory / file.name for file in ggufs], staging, watch)
         names = file_names(directory)
         base = self.find_base(read_adapter(directory, self.repository).base, None) if is_adapter_alone(names) else None
         # The cache does not record which hub it is from.

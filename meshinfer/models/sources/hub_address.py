@@ -8,10 +8,10 @@ import shlex
 import shutil
 import sys
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from meshinfer.base.errors import BadInput
-from meshinfer.models.formats.filenames import gguf_type
+from meshinfer.models.sources.quantisations import quantisation_of, tag_of_file, with_tag
 
 _HUB_HOSTS = ("huggingface.co", "www.huggingface.co", "hf.co")
 HUB_PREFIXES = tuple(f"{host}/" for host in _HUB_HOSTS)
@@ -19,27 +19,24 @@ HUB_PREFIXES = tuple(f"{host}/" for host in _HUB_HOSTS)
 _OTHER_PAGES = ("collections", "datasets", "papers", "spaces")
 _ADDRESS = re.compile(r"(?:https?://|(?:ssh://)?git@)(?P<host>[^/:]+)(?::\d+)?[/:](?P<rest>.+)", re.IGNORECASE)
 
-TAKEN_TYPES = ("Q4_K_M", "MXFP4")
-"""The preferred quantisation types in a GGUF repository (`sources.hub_gguf`). Few have both."""
+_TAGGED = re.compile(r"\w[\w.-]*/[\w.-]+:[\w./+-]+")
+"""How llama.cpp and Ollama name one GGUF model of a repository: `owner/name:Q8_0`, or `owner/name:FILE.gguf`."""
 
 
 def repository_of(text: str) -> str:
     """`owner/name` of an address as browsers, git and other programs write it; other text is returned unchanged.
 
+    If the address names a GGUF file or a quantisation, the result is that model's id (`quantisations`).
+
     Raises:
-        BadInput: the address is on another host, or names another revision than the newest, or another type of a GGUF
-            model than the one that is taken.
+        BadInput: the address is on another host, or names another revision than the newest.
     """
     if text.casefold().startswith(HUB_PREFIXES):
         text = f"https://{text}"
     elif text.casefold().startswith("hf://"):
         text = f"https://{_HUB_HOSTS[0]}/{text[len('hf://') :].removeprefix('models/')}"
     if not (address := _ADDRESS.fullmatch(text)):
-        repository, _, kind = text.partition(":")  # as llama.cpp and Ollama name one file: `owner/name:Q8_0`
-        if "/" not in repository or not gguf_type(kind):
-            return text.removesuffix(".git")
-        _require_taken(repository, f"*{kind}*", kind, "FILE.gguf")
-        return repository
+        return _with_choice(*text.split(":")) if is_tagged(text) else text.removesuffix(".git")
     mirror = urlsplit(os.environ.get("HF_ENDPOINT", "")).hostname
     if address["host"].casefold() not in (*_HUB_HOSTS, mirror):
         raise BadInput(
@@ -57,24 +54,20 @@ def repository_of(text: str) -> str:
             expected="the newest one",
             do=f"`{hf_command()} download {repository} --revision {more[1]} --local-dir ./{name}`, then `meshinfer models pull ./{name}`",
         )
-    name, _, kind = name.partition(":")
+    name, _, tag = name.partition(":")
     repository = f"{owner}/{name}".strip("/").removesuffix(".git")
-    file = "/".join(more[2:]).strip("/")
-    if file.casefold().endswith(".gguf") or gguf_type(kind):
-        _require_taken(repository, file or f"*{kind}*", file or kind, file or "FILE.gguf")
-    return repository
+    path = unquote("/".join(more[2:]).strip("/"))
+    is_folder = quantisation_of(path) == path.upper()
+    return _with_choice(repository, tag or (path if is_folder or path.casefold().endswith(".gguf") else ""))
 
 
-def _require_taken(repository: str, pattern: str, named: str, file: str) -> None:
-    """Refuse a name that ends in a quantisation type that a pull would not select."""
-    if gguf_type(named) not in {"", *TAKEN_TYPES}:
-        folder = f"./{repository.partition('/')[2]}"
-        raise BadInput(
-            f"{named[:120]!r} of {repository} cannot be chosen by name",
-            expected=f"{repository}, which pulls its best 4-bit file",
-            do=f"`{hf_command()} download {repository} --include {shlex.quote(pattern)} --local-dir {folder}`, then "
-            f"`meshinfer models pull {folder}/{file}`",
-        )
+def is_tagged(text: str) -> bool:
+    """Whether `text` has the form `owner/name:TAG`."""
+    return _TAGGED.fullmatch(text) is not None
+
+
+def _with_choice(repository: str, choice: str) -> str:
+    return with_tag(repository, tag_of_file(repository, choice) if choice.casefold().endswith(".gguf") else choice)
 
 
 def hf_command() -> str:

@@ -1,72 +1,75 @@
-"""Models of the hub in GGUF format: which file of a repository is selected, its description from the header, and its download.
-
-A repository usually has the same model in many quantisations. The best 4-bit one is selected, or the closest to it.
-"""
+"""Models of the hub in GGUF format: their files, their description from the headers, and their download."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.errors import BadInput, CorruptModel, NoRoom
 from meshinfer.models import engine_jobs
-from meshinfer.models.formats.filenames import CONFIG, gguf_type, shard_set
-from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.digests import joint_digest
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.gguf import IncompleteHeader, read_header, stored_gguf, stored_gguf_names
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.gguf import convert_into
-from meshinfer.models.sources.hub_address import TAKEN_TYPES
+from meshinfer.models.sources.gguf import derive_files
+from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
+from meshinfer.models.sources.quantisations import chosen_files, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
 
-_KINDS = (
-    *TAKEN_TYPES, "Q4_K_S", "IQ4_XS", "IQ4_NL", "Q4_0", "Q4_1", "Q5_K_M", "Q5_K_S", "Q5_0", "Q5_1", "Q6_K", "Q8_0", "BF16", "F16",
-    "F32", "Q3_K_L", "Q3_K_M", "Q3_K_S", "Q2_K",
-)  # fmt: skip
-"""Supported quantisation types, in order of preference. With 4 bits a model is close to the original; with 3 it is not."""
 _MAX_HEADER_BYTES = 256 * 1024**2
 
 
 def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
-    """The files of the selected model in a GGUF repository. Empty if it is a repository of another kind.
+    """The files of the GGUF model with the id `where`, which may have a tag. Empty for a repository of another kind.
 
-    Raises:
-        BadInput: it has only files that cannot be converted.
+    Raises as `quantisations.chosen_files`.
     """
-    found = [file for file in listed if file.name.casefold().endswith(".gguf")]
-    names = [file.name for file in listed]
-    if not found or (CONFIG in names and any(name.endswith(".safetensors") for name in names)):
+    repository, tag = split_tag(where)
+    files = {file.name: file for file in listed}
+    has_gguf = any(name.casefold().endswith(".gguf") for name in files)
+    if not tag and (not has_gguf or (CONFIG in files and any(name.endswith(".safetensors") for name in files))):
         return []
-    models = [file for file in found if "mmproj" not in file.name.casefold()]
-    for kind in (*_KINDS, ""):
-        for file in models:
-            if gguf_type(file.name) == kind:
-                parts = (other for other in models if shard_set(other.name) == shard_set(file.name))
-                return sorted(parts, key=lambda part: part.name)
-    kinds = sorted({gguf_type(file.name) for file in models})
-    raise BadInput(
-        f"repository {where} has only GGUF files of the types {', '.join(kinds)}",
-        expected=f"one of {', '.join(_KINDS)}",
-        do="look for the same model at https://huggingface.co/mlx-community",
-    )
+    names = chosen_files(files, tag, repository)
+    return [replace(files[name], stored_as=own) for name, own in zip(names, stored_gguf_names(len(names)), strict=True)]
+
+
+def tagged_id(repository: HubRepository, first_file: str) -> str:
+    """The id of the repository's GGUF model with its tag, also if that was left to the pull."""
+    return with_tag(repository.name, repository.tag or quantisation_of(first_file))
 
 
 def describe_gguf(
     repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
 ) -> ModelCard:
-    """The card that the model will have after its conversion, from the headers of its files.
+    """The card that the model will have after a pull, from the headers of its files. Raises as `gguf_headers`."""
+    with gguf_headers(repository, revision, files, watch) as (_, card):
+        return card
+
+
+@contextmanager
+def gguf_headers(
+    repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
+) -> Generator[tuple[Path, ModelCard]]:
+    """A temporary directory that is like the stored model, but has holes for the tensors; and the model's card.
 
     Raises:
-        BadInput: it cannot be converted. CorruptModel: a file is damaged.
+        BadInput: no engine runs the model. CorruptModel: a file is damaged.
     """
     with tempfile.TemporaryDirectory(prefix="meshinfer-headers-") as temporary:
-        beginnings, model = Path(temporary, "gguf"), Path(temporary, "model")
-        model.mkdir()
-        repository.fetch_headers(revision, files, beginnings, watch, _missing_bytes)
-        engine_jobs.convert_gguf(beginnings / files[0].name, model, watch, only_headers=True)
-        return engine_jobs.describe(model, ModelId(repository.name), watch, digest=revision)
+        staging = PartialModel(repository.model_id, Path(temporary) / "model")
+        staging.begin(revision)
+        with _named_as_on_hub(repository, files, staging.files):
+            repository.fetch_headers(revision, files, staging.files, watch, _missing_bytes)
+            derive_files([staging.files / file.stored_name for file in files], staging, watch, runs=False)
+            # Mirrors may not list the digests. Then this one differs from that of the pulled model.
+            digest = joint_digest(staging.files, ((file.stored_name, file.sha256 or revision) for file in files))
+            card = engine_jobs.describe(staging.files, repository.model_id, watch, digest=digest)
+        yield staging.files, card
 
 
 def fetch_gguf(
@@ -76,26 +79,45 @@ def fetch_gguf(
     staging: PartialModel,
     watch: ProgressObserver,
 ) -> None:
-    """Download and convert a model. What cannot run is refused before its weights are fetched.
+    """Download a model. What cannot run is refused before its weights are fetched.
 
-    Raises as `describe_gguf`, or as a download does.
+    Raises as `gguf.derive_files`, or as a download does.
     """
-    staging.begin(f"hub {repository.name}@{revision}")
-    if any(staging.files.iterdir()):
-        return  # an earlier attempt has already converted it
-    describe_gguf(repository, revision, files, watch)
-    original = repository.fetch_verified(
-        revision, files, PartialModel(staging.model_id, staging.scratch / "gguf"), watch
-    )
-    convert_into(original / files[0].name, staging, watch, take_source=True)
+    staging.begin(f"hub {tagged_id(repository, files[0].name)}@{revision}", endpoint())
+    with (
+        tempfile.TemporaryDirectory(prefix="meshinfer-headers-") as temporary,
+        _named_as_on_hub(repository, files, Path(temporary)),
+    ):
+        repository.fetch_headers(revision, files, Path(temporary), watch, _missing_bytes)
+        try:
+            derive_files([Path(temporary, file.stored_name) for file in files], staging, watch)
+        except (BadInput, NoRoom):
+            if not (stored_gguf(staging.files) or any(staging.scratch.iterdir())):  # no download has begun
+                staging.discard()
+            raise
+    repository.fetch(revision, files, staging, watch)
+
+
+@contextmanager
+def _named_as_on_hub(repository: HubRepository, files: Sequence[HubFile], directory: Path) -> Generator[None]:
+    """Let errors name the hub's files instead of their headers in `directory`."""
+    try:
+        yield
+    except (BadInput, CorruptModel) as error:
+        what = error.what.replace(f"{directory}/", "").replace(str(directory), repository.model_id)
+        for file in files:
+            what = what.replace(file.stored_name, f"{file.name} of {repository.name}")
+        is_damaged = isinstance(error, CorruptModel)  # on the hub, so a new download would not help
+        do = "choose another quantisation or repository" if is_damaged else error.do
+        raise type(error)(what, expected=error.expected, do=do) from error
 
 
 def _missing_bytes(beginning: Path, size_bytes: int) -> int:
     """How many more bytes of a GGUF file are needed to read its header."""
     have = beginning.stat().st_size
     try:
-        read_header(beginning, size_bytes)
-    except CorruptModel:
+        read_header(beginning, size_bytes, vocabulary=False)
+    except IncompleteHeader:
         if have >= min(size_bytes, _MAX_HEADER_BYTES):
             raise
         return 3 * have

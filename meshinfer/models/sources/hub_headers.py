@@ -21,7 +21,7 @@ from meshinfer.models.formats.filenames import is_weights
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.hub import base_on_hub, prepare
 from meshinfer.models.sources.hub_errors import endpoint
-from meshinfer.models.sources.hub_gguf import describe_gguf, gguf_files
+from meshinfer.models.sources.hub_gguf import gguf_files, gguf_headers
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository, missing_of_safetensors
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.downloads import HubDownload
@@ -42,20 +42,17 @@ def describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel 
     if known and known.download.revision == revision:
         return known
     names = [file.name for file in listed]
-    if is_adapter_alone(names):  # it needs the memory of its base model, and a little more
+    if is_adapter_alone(names) and not repository.tag:  # it needs the memory of its base model, and a little more
         base = HubRepository(parse_model_id(base_on_hub(repository, revision, listed, watch)))
         with headers_of(base, *base.list_files(watch), watch) as (_, card, files):
             pass
-    elif files := gguf_files(listed, model_id):
-        files = repository.measure(revision, files, watch)
-        card = describe_gguf(repository, revision, files, watch)
     else:
         with headers_of(repository, revision, listed, watch) as (_, card, files):
             pass
-    if has_adapter(names):
+    if has_adapter(names) and not repository.tag:
         card = replace(card, model_id=model_id, digest=revision, tensor_degrees=())
     total = sum(file.size_bytes or 0 for file in files)
-    return HubModel(card, HubDownload(f"{endpoint()}/{model_id}", revision, total))
+    return HubModel(card, HubDownload(f"{endpoint()}/{repository.name}", revision, total))
 
 
 @contextmanager
@@ -66,7 +63,12 @@ def headers_of(
 
     Raises as `describe_on_hub`.
     """
-    model_id = ModelId(repository.name)
+    model_id = repository.model_id
+    if files := gguf_files(listed, model_id):
+        files = repository.measure(revision, files, watch)
+        with gguf_headers(repository, revision, files, watch) as (directory, card):
+            yield directory, card, files
+        return
     with tempfile.TemporaryDirectory(prefix="meshinfer-headers-") as temporary:
         staging = PartialModel(model_id, Path(temporary) / "model")
         files = prepare(repository, revision, listed, staging, watch, runs_engine=False)

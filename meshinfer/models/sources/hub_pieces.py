@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
 from http import HTTPStatus
 from itertools import groupby
 from pathlib import Path
@@ -13,10 +14,12 @@ from huggingface_hub import constants, hf_hub_url
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import MIB
 from meshinfer.models.divided_tensors import read_range
-from meshinfer.models.formats.filenames import is_weights
+from meshinfer.models.formats.filenames import is_gguf_weights, is_stored_weights
 from meshinfer.models.pieces import Piece, bytes_in, piece_buffer
+from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.hub_errors import endpoint, hub_errors
-from meshinfer.models.sources.hub_repository import open_hub_client
+from meshinfer.models.sources.hub_gguf import gguf_files
+from meshinfer.models.sources.hub_repository import HubRepository, open_hub_client
 from meshinfer.system.files import descriptor_path
 
 RANGE_BYTES = 64 * MIB
@@ -31,7 +34,7 @@ def contiguous_runs(pieces: Iterable[Piece]) -> list[list[Piece]]:
     A tensor rank's columns are left out: in the hub's file, they alternate with those of the other ranks.
     """
     runs: list[list[Piece]] = []
-    weights = sorted(piece for piece in pieces if is_weights(piece.file))
+    weights = sorted(piece for piece in pieces if is_stored_weights(piece.file))
     for _, group in groupby(weights, lambda piece: (piece.file, piece.divided or piece.number)):
         unit = list(group)
         first, length = unit[0], bytes_in(unit)
@@ -59,7 +62,8 @@ class HubPieces:
         name = next((source.removeprefix(own) for source in sources if source.startswith(own)), None)
         if name is None:  # a company's mirror may have models whose names are secret
             raise PeerLost("this node uses another hub")
-        self._repository, _, self._revision = name.rpartition("@")
+        model_id, _, self._revision = name.rpartition("@")
+        self._repository = HubRepository(model_id)
         self._scratch = scratch
         self._client = open_hub_client(SILENCE_SECONDS)
 
@@ -89,10 +93,17 @@ class HubPieces:
                 read_range(descriptor_path(file.fileno()), piece.offset, buffer[: piece.length], piece.divided)
                 yield piece, buffer[: piece.length]
 
+    @cached_property
+    def _gguf_names(self) -> dict[str, str]:
+        """The hub's names of a GGUF model's files, by their names in the store."""
+        _, listed = self._repository.list_files(ProgressObserver(), self._revision)
+        return {file.stored_name: file.name for file in gguf_files(listed, self._repository.model_id)}
+
     def _receive(self, file: str, begin: int, end: int, take: Callable[[bytes], object]) -> None:
-        url = hf_hub_url(self._repository, file, revision=self._revision)
+        file = self._gguf_names.get(file, file) if is_gguf_weights(file) else file
+        url = hf_hub_url(self._repository.name, file, revision=self._revision)
         headers = {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
-        with hub_errors(self._repository), self._client.stream("GET", url, headers=headers) as response:
+        with hub_errors(self._repository.name), self._client.stream("GET", url, headers=headers) as response:
             if response.status_code != HTTPStatus.PARTIAL_CONTENT:
                 raise PeerLost(f"the hub returns HTTP {response.status_code} for a range of {file}")
             for block in response.iter_raw():

@@ -25,6 +25,7 @@ from huggingface_hub.utils import build_hf_headers
 
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, PeerLost
+from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
@@ -44,6 +45,7 @@ from meshinfer.models.sources.http_download import (
 )
 from meshinfer.models.sources.hub_errors import ELSEWHERE, endpoint, hub_answers, hub_errors
 from meshinfer.models.sources.local_files import take_file
+from meshinfer.models.sources.quantisations import split_tag, with_tag
 from meshinfer.models.store import PartialModel
 
 MAIN = "main"
@@ -71,6 +73,12 @@ class HubFile:
     """None if the server omits it, as some mirrors do."""
     etag: str
     """The SHA-256 of a large file, git's SHA-1 of a small one; empty if the server omits it."""
+    stored_as: str = ""
+    """Its name in the store, if that is another one."""
+
+    @property
+    def stored_name(self) -> str:
+        return self.stored_as or self.name
 
     @property
     def sha256(self) -> str:
@@ -103,20 +111,31 @@ class _SharedProgress:
 
 @dataclass(slots=True)
 class HubRepository:
-    """A repository of the hub, by its name `owner/name`."""
+    """A repository of the hub, by its name `owner/name` or by the id of one of its GGUF models."""
 
     name: str
+    tag: str = field(default="", init=False)
+    """Which of its GGUF models is meant (`quantisations`)."""
     last_transfer: MeasuredDownload = field(default=MeasuredDownload(), init=False)
     """What the last call of `fetch` has downloaded."""
+
+    def __post_init__(self) -> None:
+        self.name, self.tag = split_tag(self.name)
+
+    @property
+    def model_id(self) -> ModelId:
+        return ModelId(with_tag(self.name, self.tag))
 
     @property
     def cache(self) -> Path:
         """Its directory in the hub's cache on this machine. It may not exist."""
         return Path(constants.HF_HUB_CACHE).expanduser() / f"models--{self.name.replace('/', '--')}"
 
-    def list_files(self, watch: ProgressObserver) -> tuple[str, list[HubFile]]:
+    def list_files(self, watch: ProgressObserver, revision: str | None = None) -> tuple[str, list[HubFile]]:
+        """A revision, by default the newest, and its files."""
+
         def ask() -> tuple[str, list[HubFile]]:
-            found = HfApi().model_info(self.name, files_metadata=True, timeout=_RESPONSE_SECONDS)
+            found = HfApi().model_info(self.name, revision=revision, files_metadata=True, timeout=_RESPONSE_SECONDS)
             files = [
                 HubFile(
                     sibling.rfilename, sibling.size, sibling.lfs.sha256 if sibling.lfs else str(sibling.blob_id or "")
@@ -127,14 +146,14 @@ class HubRepository:
 
         open_client().close()  # reports an unusable proxy or certificate by name
         host = f"asking {endpoint()} for {self.name}"
-        revision, files = self._ask(ask, watch, lambda: watch(host))
+        found_revision, files = self._ask(ask, watch, lambda: watch(host))
         if not any(file.name in (CONFIG, ADAPTER_CONFIG) or file.name.casefold().endswith(".gguf") for file in files):
             raise BadInput(
                 f"repository {self.name} has no {CONFIG}",
                 expected="an mlx-lm model",
                 do="look for a converted one at https://huggingface.co/mlx-community",
             )
-        return revision, files
+        return found_revision, files
 
     def _ask(self, request: Callable[[], _T], on_pause: Callable[[str], None], poll: Callable[[], None]) -> _T:
         """Call the hub's library, and retry while the hub is busy."""
@@ -156,12 +175,12 @@ class HubRepository:
     ) -> list[HubFile]:
         """Fetch the missing ones of `files`. Returns them with the server's sizes and digests."""
         files = self.measure(revision, files, watch)
-        wanted = [file for file in files if not _is_complete(staging.files / file.name, file)]
+        wanted = [file for file in files if not _is_complete(staging.files / file.stored_name, file)]
         for file in wanted:
-            if not staging.reuse(file.name, file.sha256) and (path := self._cached(file, revision, watch)):
-                take_file(path, file.name, staging, watch)
-        wanted = [file for file in wanted if not _is_complete(staging.files / file.name, file)]
-        partial_files = {file.name: staging.scratch / f"{file.name}.part" for file in wanted}
+            if not staging.reuse(file.stored_name, file.sha256) and (path := self._cached(file, revision, watch)):
+                take_file(path, file.stored_name, staging, watch)
+        wanted = [file for file in wanted if not _is_complete(staging.files / file.stored_name, file)]
+        partial_files = {file.name: staging.scratch / f"{file.stored_name}.part" for file in wanted}
         total = sum(file.size_bytes or 0 for file in wanted)
         have = sum(unfinished.stat().st_size for unfinished in partial_files.values() if unfinished.is_file())
         require_free(staging.root, total - have, f"downloading {self.name}")
@@ -185,13 +204,38 @@ class HubRepository:
                     progress.set_pause,
                 )
                 progress.count(file.name, unfinished.stat().st_size)
-                (staging.files / file.name).parent.mkdir(exist_ok=True)
-                unfinished.rename(staging.files / file.name)
+                (staging.files / file.stored_name).parent.mkdir(exist_ok=True)
+                unfinished.rename(staging.files / file.stored_name)
 
             began = time.monotonic()
             _in_parallel(fetch, wanted, progress, show)
             self.last_transfer = MeasuredDownload(total - have, time.monotonic() - began)
         return files
+
+    def fetch_window(
+        self, revision: str, file: HubFile, begin: int, end: int, staging: PartialModel, watch: ProgressObserver
+    ) -> None:
+        """Fetch bytes `[begin, end)` of a file, into one that has a hole before them."""
+        unfinished = staging.scratch / f"{file.stored_name}.{begin}-{end}.part"
+        for other in staging.scratch.glob("*.part"):
+            if other != unfinished:
+                other.unlink()
+        if not unfinished.exists() or unfinished.stat().st_size < begin:
+            unfinished.write_bytes(b"")
+            os.truncate(unfinished, begin)
+        require_free(staging.root, end - unfinished.stat().st_size, f"downloading {self.name}")
+        progress, what = _SharedProgress(), f"downloading {self.name}"
+        with hub_errors(self.name), open_hub_client() as client:
+
+            def fetch(url: str) -> None:
+                poll = partial(progress.count, file.name)
+                download(client, url, unfinished, end, poll, progress.set_pause, only_beginning=True)
+
+            def show(_: int) -> None:
+                watch(progress.pause or what, progress.done_by_name.get(file.name, begin), file.size_bytes or end)
+
+            _in_parallel(fetch, [hf_hub_url(self.name, file.name, revision=revision)], progress, show)
+        unfinished.rename(staging.files / file.stored_name)
 
     def fetch_verified(
         self, revision: str, files: Sequence[HubFile], staging: PartialModel, watch: ProgressObserver
@@ -224,7 +268,7 @@ class HubRepository:
         with hub_errors(self.name), open_hub_client() as client:
 
             def fetch(file: HubFile) -> None:
-                url, path = hf_hub_url(self.name, file.name, revision=revision), directory / file.name
+                url, path = hf_hub_url(self.name, file.name, revision=revision), directory / file.stored_name
                 size = file.size_bytes
                 if size is None:
                     raise PeerLost(f"{endpoint()} does not report the size of {file.name} of {self.name}", do=ELSEWHERE)

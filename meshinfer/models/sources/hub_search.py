@@ -16,7 +16,8 @@ from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import parse_model_id
 from meshinfer.models.formats.extras import VLM_FAMILIES
 from meshinfer.models.formats.filenames import is_weights
-from meshinfer.models.formats.gguf import GGUF_ARCHITECTURES
+from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES, NOT_TEXT
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.runnable import is_supported
 from meshinfer.models.progress import ProgressObserver
@@ -24,6 +25,7 @@ from meshinfer.models.sources.http_download import open_client
 from meshinfer.models.sources.hub_errors import endpoint, hub_answers
 from meshinfer.models.sources.hub_gguf import gguf_files
 from meshinfer.models.sources.hub_repository import HubRepository
+from meshinfer.models.sources.quantisations import quantisation_of, tags_in
 
 _TASKS = (None, "text-generation", "image-text-to-text", "any-to-any")
 """Many converted repositories name no task."""
@@ -35,6 +37,7 @@ _NO_SEARCH = (403, 404, 405, 501)
 """What mirrors and caches respond if they only serve files."""
 _REQUESTS_AT_ONCE = 8
 """More exceed the hub's rate limit."""
+_NOT_FOR_MLX = re.compile(r"IQ[123]|TQ|Q[12]_0|NVFP4|F8|FP8")
 _SEPARATORS = re.compile(r"[-_.]")
 
 
@@ -52,6 +55,10 @@ class HubMatch:
     """Why it cannot run here; empty if no reason is known."""
     is_separate_head: bool = False
     needs_vlm: bool = False
+    needs_llama: bool = False
+    """As far as the architecture and the file's name show. A 4-bit file may have single tensors that MLX cannot read."""
+    quantisations: tuple[str, ...] = ()
+    """The tags of a GGUF repository."""
 
 
 def search_words(text: str) -> list[str]:
@@ -106,12 +113,11 @@ def _page(query: str, filters: Mapping[str, str]) -> list[ModelInfo]:
 def _type_problem(model: ModelInfo) -> str:
     """Why the type in the hub's summary cannot run here. Without one, only a pull or a plan can tell."""
     architecture, model_type = _text(model.gguf, "architecture"), _text(model.config, "model_type")
+    if architecture in NOT_TEXT and architecture != "clip":  # the summary may be that of a model's image projector
+        return f"it is {NOT_TEXT[architecture]}"
     if architecture:
-        return (
-            ""
-            if architecture in GGUF_ARCHITECTURES
-            else f"GGUF files of the architecture {architecture} are not supported"
-        )
+        is_known = architecture in LLAMA_ARCHITECTURES or architecture == "clip"
+        return "" if is_known else f"GGUF files of the architecture {architecture} are not supported"
     # A pull offers the extra that a type needs.
     runs = not model_type or is_supported(SEPARATE_HEADS.get(model_type, model_type)) or model_type in VLM_FAMILIES
     return "" if runs else f"the model type {model_type} is not supported"
@@ -128,10 +134,15 @@ def _match(model: ModelInfo) -> HubMatch | None:
         model_id = parse_model_id(model.id)
     except BadInput:
         return None
-    size, problem = 0, _type_problem(model)
+    size, problem, needs_llama, tags = 0, _type_problem(model), False, list[str]()
     try:
         _, listed = HubRepository(model_id).list_files(ProgressObserver())
-        weights = gguf_files(listed, model_id) or [file for file in listed if is_weights(file.name)]
+        weights = gguf_files(listed, model_id)
+        if weights:
+            is_for_mlx = _text(model.gguf, "architecture") in ("", "clip", *ARCHITECTURES)
+            needs_llama = not is_for_mlx or _NOT_FOR_MLX.search(quantisation_of(weights[0].name)) is not None
+            tags = tags_in([file.name for file in listed])
+        weights = weights or [file for file in listed if is_weights(file.name)]
         size = sum(file.size_bytes or 0 for file in weights)
         problem = problem or ("" if weights else "it has no weights in safetensors or GGUF files")
     except BadInput as error:
@@ -140,4 +151,6 @@ def _match(model: ModelInfo) -> HubMatch | None:
         pass  # it is listed without a size
     model_type = _text(model.config, "model_type")
     is_head, needs_vlm = model_type in SEPARATE_HEADS, model_type in VLM_FAMILIES
-    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, problem, is_head, needs_vlm)
+    needs_vlm = needs_vlm and not tags
+    facts = problem, is_head, needs_vlm, needs_llama, tuple(tags)
+    return HubMatch(model_id, model.downloads or 0, bool(model.gated), size, *facts)

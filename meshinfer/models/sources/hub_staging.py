@@ -7,22 +7,23 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Collection
+from dataclasses import replace
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.formats.adapters import has_adapter
-from meshinfer.models.formats.filenames import TOKENIZER, is_weights, stored_name
+from meshinfer.models.formats.filenames import TOKENIZER, is_gguf_weights, is_stored_weights, is_text_file, stored_name
 from meshinfer.models.formats.own_code import is_code
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.parts import read_description, write_description
 from meshinfer.models.pieces import PieceIndex, divide, with_checksums
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.hub_errors import endpoint
-from meshinfer.models.sources.hub_gguf import gguf_files
+from meshinfer.models.sources.hub_gguf import gguf_files, tagged_id
 from meshinfer.models.sources.hub_headers import headers_of
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
-from meshinfer.models.staged_files import INDEX, SOURCE
+from meshinfer.models.staged_files import INDEX, SOURCE, window_among
 from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.models.stored_pieces import read_uses
 from meshinfer.wire.messages import ModelFile, ModelInfo
@@ -30,6 +31,8 @@ from meshinfer.wire.messages import ModelFile, ModelInfo
 
 def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: ProgressObserver) -> None:
     """Fetch and verify these weight files; without names, only the description and the text files.
+
+    A window cannot be compared with its file's SHA-256. A later pull of the whole model does that.
 
     Raises Refused if the model can only be pulled as a whole, otherwise as a pull. What has arrived is kept, and the next call continues.
     """
@@ -40,15 +43,25 @@ def stage(model_id: ModelId, store: ModelStore, names: Collection[str], watch: P
             known = _begin(repository, staging, watch, store.pull_time_ms(model_id))
         info, index = known
         revision = staging.source.rpartition("@")[2]
-        wanted = [file for file in info.files if file.name in names]
+        window = window_among(names)
+        wanted = [file for file in info.files if file.name in (window[:1] if window else names)]
         for file in info.files:
-            if is_weights(file.name) and file not in wanted:
+            if is_stored_weights(file.name) and (window or file not in wanted):
                 (staging.files / file.name).unlink(missing_ok=True)
         listed = [HubFile(file.name, file.size_bytes, file.sha256) for file in wanted]
-        repository.fetch(revision, listed, staging, watch)
-        for file in wanted:
-            verify_download(staging.files / file.name, f"{file.name} of {model_id}", file.sha256, watch)
-        new = {file.name: with_checksums(staging.files, file, watch) for file in index.files if file.name in names}
+        if any(is_gguf_weights(file.name) for file in wanted):  # they have other names on the hub
+            on_hub = gguf_files(repository.list_files(watch, revision)[1], model_id)
+            hub_names = {file.stored_name: file.name for file in on_hub}
+            listed = [replace(file, name=hub_names[file.name], stored_as=file.name) for file in listed]
+        if window:
+            repository.fetch_window(revision, listed[0], window[1], window[2], staging, watch)
+            (pieces,) = (file for file in index.files if file.name == window[0])
+            new = {pieces.name: with_checksums(staging.files, pieces, watch, window=window[1:])}
+        else:
+            repository.fetch(revision, listed, staging, watch)
+            for file in wanted:
+                verify_download(staging.files / file.name, f"{file.name} of {model_id}", file.sha256, watch)
+            new = {file.name: with_checksums(staging.files, file, watch) for file in index.files if file.name in names}
         index = PieceIndex(tuple(new.get(file.name, file) for file in index.files))
         write_description(staging.root / INDEX, info, index)
 
@@ -57,32 +70,36 @@ def _begin(
     repository: HubRepository, staging: PartialModel, watch: ProgressObserver, pulled_at_ms: int
 ) -> tuple[ModelInfo, PieceIndex]:
     revision, listed = repository.list_files(watch)
-    if gguf_files(listed, repository.name):
-        raise Refused(f"{repository.name} is in GGUF format", do="pull it without --spread")
-    if has_adapter([file.name for file in listed]):
+    ggufs = gguf_files(listed, repository.model_id)
+    source = f"{tagged_id(repository, ggufs[0].name) if ggufs else repository.name}@{revision}"
+    if not ggufs and has_adapter([file.name for file in listed]):
         raise Refused(f"{repository.name} has an adapter", do="pull it without --spread")
-    staging.begin(f"{SOURCE}{repository.name}@{revision}")
+    staging.begin(f"{SOURCE}{source}")
     with headers_of(repository, revision, listed, watch) as (headers, card, files):
         if any(is_code(file.name) for file in files):
             raise BadInput(f"{repository.name} needs its own code", do="pull it without --spread")
-        if unknown := [file.name for file in files if is_weights(file.name) and not file.sha256]:
+        large = [file for file in files if is_stored_weights(file.stored_name)]
+        if unknown := [file.name for file in large if not file.sha256]:
             raise Refused(f"{endpoint()} does not report the digest of {unknown[0]}", do="pull it without --spread")
         uses = read_uses(headers)
-        repository.fetch(revision, [file for file in files if not is_weights(file.name)], staging, watch)
-        if not (staging.files / TOKENIZER).exists():  # it was made from other files
-            shutil.copyfile(headers / TOKENIZER, staging.files / TOKENIZER)
-        weights = [ModelFile(file.name, file.size_bytes or 0, file.sha256) for file in files if is_weights(file.name)]
+        repository.fetch(revision, [file for file in files if file not in large], staging, watch)
+        for path in named_files(headers):
+            made = staging.files / stored_name(path)  # from the GGUF header, or from older tokenizer files
+            if (ggufs and is_text_file(stored_name(path))) or (path.name == TOKENIZER and not made.exists()):
+                made.parent.mkdir(exist_ok=True)
+                shutil.copyfile(path, made)
+        weights = [ModelFile(file.stored_name, file.size_bytes or 0, file.sha256) for file in large]
         texts = [
             ModelFile(stored_name(path), path.stat().st_size, sha256_of(path, watch))
             for path in named_files(staging.files)
-            if not is_weights(path.name)
+            if not is_stored_weights(path.name)
         ]
         stored = tuple(sorted((*weights, *texts), key=lambda file: file.name))
-        info = ModelInfo(card, stored, pulled_at_ms, f"{repository.name}@{revision}"[:200])
+        info = ModelInfo(card, stored, pulled_at_ms, source[:200])
         index = PieceIndex(  # in the same order as that of a complete model
             tuple(
                 divide(headers, file, uses)
-                if is_weights(file.name)
+                if is_stored_weights(file.name)
                 else with_checksums(staging.files, divide(staging.files, file, uses), watch)
                 for file in info.files
             )

@@ -4,7 +4,7 @@
 |---|---|
 | text | copied as UTF-8, without a byte order mark and with line feeds |
 | weights, on APFS, Btrfs or XFS | cloned: the data is shared until one of the two files is changed |
-| weights in the hub's cache or LM Studio's folder | hard-linked: these programs replace files, and never edit them |
+| weights in the hub's cache, or in the store of Ollama or LM Studio | hard-linked: these programs replace files, and never edit them |
 | other weights | copied |
 """
 

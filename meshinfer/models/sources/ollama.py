@@ -11,7 +11,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.gguf import convert_into
+from meshinfer.models.sources.gguf import take_gguf
 from meshinfer.models.sources.local_files import state_of
 from meshinfer.models.sources.other_stores import OllamaModel
 from meshinfer.models.store import PartialModel
@@ -42,10 +42,10 @@ class OllamaSource:
         )
 
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
-        """Convert the model.
+        """Take the model.
 
         Raises:
-            BadInput: it has an adapter, or cannot be converted.
+            BadInput: it has an adapter, or no engine runs it.
             CorruptModel: one of its files is missing or damaged.
         """
         model = self.model
@@ -60,7 +60,7 @@ class OllamaSource:
                     f"{layer.blob} of Ollama's {model.name} is missing", do=f"`ollama pull {model.name}`"
                 )
         staging.begin(f"ollama {model.name}")
-        convert_into(model.blobs("model")[0], staging, watch)
+        promised = take_gguf(model.blobs("model"), staging, watch)
         left_out = [_NOT_APPLIED.get(each.kind, each.kind) for each in model.layers if each.kind not in _APPLIED]
         for blob in model.blobs("params"):
             options, file = read_json(blob), staging.files / "generation_config.json"
@@ -71,7 +71,7 @@ class OllamaSource:
                 left_out.append("system prompt (the GGUF file has no chat template)")
         if left_out:
             staging.notes.append(f"Not applied from the Modelfile of {model.name}: {', '.join(left_out)}.")
-        return {}
+        return promised
 
 
 def _set_system_prompt(directory: Path, prompt: str) -> bool:
@@ -86,7 +86,7 @@ def _set_system_prompt(directory: Path, prompt: str) -> bool:
         return (
             "{% if not messages or messages[0]['role'] != 'system' %}"
             f"{{% set messages = [{message}] + messages | list %}}{{% endif %}}"
-            f"{_OWN_TEMPLATE}{template.rpartition(_OWN_TEMPLATE)[2]}"  # an interrupted pull may have added the prompt
+            f"{_OWN_TEMPLATE}{template}"
         )
 
     config["chat_template"] = (

@@ -10,22 +10,26 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.models.disk import paths_like
 from meshinfer.models.formats.config import read_json
-from meshinfer.models.formats.filenames import CONFIG, gguf_type, is_weights, missing_shards
-from meshinfer.models.formats.gguf import gguf_models_in, gguf_parts, name_of_whole
+from meshinfer.models.formats.extras import LLAMA
+from meshinfer.models.formats.filenames import CONFIG, is_weights, missing_shards
+from meshinfer.models.formats.gguf import gguf_models_in, gguf_parts, is_gguf, name_of_whole, read_model_header
+from meshinfer.models.formats.gguf_architectures import llama_refusal
+from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.runnable import check_config, check_names, named_files
 from meshinfer.models.ollama_names import LATEST, id_part, ollama_id
+from meshinfer.models.sources.quantisations import chosen_files, is_model, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import ModelStore
 
 OLLAMA, LM_STUDIO, HUB_CACHE = "Ollama", "LM Studio", "Hugging Face cache"
@@ -45,11 +49,13 @@ class FoundModel:
     size_bytes: int
     problem: str = ""
     """Why it cannot run here, if that is known without reading its weights."""
+    extra: str = ""
+    """The extra that it needs. Only `not_stored` reads a GGUF file's header for this."""
 
     @property
     def is_hub_snapshot(self) -> bool:
-        """Whether it is a whole repository of the hub, which may have a newer revision."""
-        return self.program == HUB_CACHE and "/" in self.model_id and self.path.is_dir()
+        """Whether its id names it on the hub too, which may have a newer revision."""
+        return self.program == HUB_CACHE and "/" in self.model_id and (self.path.is_dir() or ":" in self.name)
 
 
 def found_models() -> tuple[FoundModel, ...]:
@@ -64,7 +70,25 @@ def not_stored(store: ModelStore) -> tuple[FoundModel, ...]:
     """The entries of `found_models` that are not in `store`, under any id. Blocks."""
     manifests = store.manifests()
     known = {each.info.card.model_id for each in manifests} | {each.origin for each in manifests}
-    return tuple(model for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
+    known |= {each.info.repository.rpartition("@")[0] for each in manifests}
+    return tuple(_judged(model) for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
+
+
+def _judged(model: FoundModel) -> FoundModel:
+    """`model` with what the header of its GGUF file shows, which takes up to 0.1 s."""
+    ollama = read_ollama_manifest(model.path)
+    file = next(iter(ollama.blobs("model")), model.path) if ollama else model.path
+    if model.problem or not is_gguf(file):
+        return model
+    try:
+        header = read_model_header(gguf_parts(file), vocabulary=False)
+    except (CorruptModel, OSError):
+        return replace(model, problem="its file is incomplete or damaged")
+    if not header.architecture:
+        return model
+    if refusal := llama_refusal(header):
+        return replace(model, problem=f"it {refusal}")
+    return replace(model, extra=LLAMA if mlx_refusal(header) else "")
 
 
 def find_model(name: str) -> FoundModel | None:
@@ -77,7 +101,21 @@ def find_model(name: str) -> FoundModel | None:
         for model in models:
             if text.casefold() in (model.name.casefold(), model.model_id.casefold()):
                 return model
+    with suppress(MeshinferError):
+        return _best_of(*split_tag(parse_model_name(name)), models)
     return None
+
+
+def _best_of(repository: str, tag: str, models: Iterable[FoundModel]) -> FoundModel:
+    """The quantisation that a name without a tag means, or a tag in a shorter spelling. Raises BadInput if none."""
+    prefix = f"{repository}:".casefold()
+    files = {
+        f"{each.name[len(prefix) :]}.gguf": each
+        for each in models
+        if each.program != OLLAMA and each.name.casefold().startswith(prefix)
+    }
+    found = files[chosen_files(files, tag, repository)[0]]
+    return replace(found, model_id=ModelId(with_tag(split_tag(found.model_id)[0], tag)))
 
 
 def hub_cache() -> Path:
@@ -142,11 +180,18 @@ def _in_repository(owner: str, name: str, directory: Path, program: str) -> list
             problem = "" if is_whole else "its download is incomplete"
             return [FoundModel(model_id, model_id, program, directory, size_bytes, problem)]
         files = [file for place in (directory, *_directories(directory)) for file in gguf_models_in(place)]
-        for file in files:
+        kinds = {
+            file: quantisation_of(own)
+            for file in files
+            if is_model(own := file.relative_to(directory).with_suffix(".gguf").as_posix())
+        }
+        for file, kind in kinds.items():
             with suppress(MeshinferError):  # parts are missing
                 size_bytes = sum(part.stat().st_size for part in gguf_parts(file))
-                own_id = model_id if len(files) == 1 else _id_of(owner, name_of_whole(file))
-                called = f"{model_id}:{kind}" if (kind := gguf_type(file.name)) else own_id
+                if kind and owner and list(kinds.values()).count(kind) == 1:
+                    called, own_id = f"{model_id}:{kind}", parse_model_id(with_tag(model_id, kind))
+                else:
+                    called = own_id = model_id if len(kinds) == 1 else _id_of(owner, name_of_whole(file))
                 found.append(FoundModel(called, own_id, program, file, size_bytes))
     return found
 

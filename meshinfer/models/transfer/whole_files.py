@@ -26,7 +26,7 @@ from meshinfer.models.digests import digest_of, joint_digest, sha256_of
 from meshinfer.models.disk import directory_name, disk_errors, publish_directory, require_free
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.engine_jobs import describe as describe_in_engine
-from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_weights
+from meshinfer.models.formats.filenames import WEIGHTS_PATTERN, is_stored_weights
 from meshinfer.models.formats.own_code import code_files
 from meshinfer.models.manifest import check_info, files_digest, text_files
 from meshinfer.models.parts import ModelPart
@@ -74,7 +74,7 @@ async def fetch_from_peer(
             card = describe(directory, described_id, describe_watch)
         else:
             # `publish` has just verified the files, so the engine need not read them again.
-            weights = sorted((file.name, file.sha256) for file in info.files if is_weights(file.name))
+            weights = sorted((file.name, file.sha256) for file in info.files if is_stored_weights(file.name))
             digest = joint_digest(directory, weights)
             card = describe_in_engine(directory, described_id, describe_watch, digest=digest)
         if card.digest != info.card.digest:

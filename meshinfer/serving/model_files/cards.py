@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from meshinfer.base.errors import MeshinferError, PeerLost, UnknownModel
+from meshinfer.base.errors import MeshinferError, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.catalogue import not_in_mesh
-from meshinfer.models.manifest import files_digest
+from meshinfer.models.formats.extras import LLAMA, VLM
+from meshinfer.models.manifest import files_digest, has_gguf
 from meshinfer.models.versions import versions_in
 from meshinfer.topology.card import ModelVersion
 from meshinfer.topology.graph import Topology
@@ -74,6 +75,10 @@ class ModelCards:
                     holders[card.node_id] = held.digest
         return holders
 
+    def mesh_extras(self) -> tuple[str, ...]:
+        """The known extras that live nodes have."""
+        return tuple(extra for extra in (LLAMA, VLM) if any(extra in card.extras for card in self._topology().nodes))
+
     def is_replaced(self, placement: Placement) -> bool:
         """Whether a pull has brought other weights for the placement's model."""
         newest = next(iter(self._versions(placement.model_id).values()), None)
@@ -128,9 +133,12 @@ class ModelCards:
         raise PeerLost(f"no node that holds {model_id} responds: {failure}", do="try again in a moment")
 
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
-        del peer
         model_id = decode(ModelInfoRequest, payload).model_id
-        stored = filter(None, (self._local(model_id), self._local_part(model_id)))
+        stored = list(filter(None, (self._local(model_id), self._local_part(model_id))))
+        if stored and (asker := self._topology().by_id.get(peer)) and not asker.reads_gguf:
+            stored = [info for info in stored if not has_gguf(info)]
+            if not stored:
+                raise Refused(f"{model_id} is stored in GGUF format", do=f"update meshinfer on {asker.name}")
         local = max(stored, key=lambda info: info.pulled_at_ms, default=None)
         if local is None:
             raise UnknownModel(f"this node does not hold {model_id[:128]!r}")

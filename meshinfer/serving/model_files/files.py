@@ -29,7 +29,7 @@ from meshinfer.base.locks import Locks
 from meshinfer.base.units import format_layers
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
-from meshinfer.models.manifest import has_code
+from meshinfer.models.manifest import has_code, has_gguf
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -152,7 +152,8 @@ class ModelFiles:
         self, model_id: ModelId, progress: Callable[[Progress], None], *, check_for_update: bool = True
     ) -> None:
         await trio.to_thread.run_sync(self._store.directory.create)  # the process does not know the home
-        await pull_in_process(model_id, self._store.root, progress, check_for_update=check_for_update)
+        root, extras = self._store.root, self._cards.mesh_extras()
+        await pull_in_process(model_id, root, progress, check_for_update=check_for_update, mesh_extras=extras)
 
     async def layers_path(
         self,
@@ -284,7 +285,9 @@ class ModelFiles:
 
     async def _fetch(self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False) -> None:
         info = await self._cards.get(model_id)
-        await trio.to_thread.run_sync(require_extra, info.card.extra, model_id)  # the engine describes a whole copy
+        # The engine describes a whole copy. Only for GGUF files does it need no extra for that.
+        if not (has_gguf(info) and info.card.extra in self._cards.mesh_extras()):
+            await trio.to_thread.run_sync(require_extra, info.card.extra, model_id)
         log.info("fetching %s from a peer", model_id)
 
         def copying(done_bytes: int, total_bytes: int) -> None:

@@ -22,11 +22,15 @@ import trio
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, NoRoom, PeerLost, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
+from meshinfer.base.units import GIB
+from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.manifest import has_code
+from meshinfer.models.pieces import PieceIndex
 from meshinfer.models.progress import Progress
 from meshinfer.models.pull_process import stage_in_process
 from meshinfer.models.sources.other_stores import find_model
-from meshinfer.models.staged_files import discard_staged, staged_files
+from meshinfer.models.sources.quantisations import split_tag
+from meshinfer.models.staged_files import discard_staged, staged_files, window_among, windows_of
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.exchange import PieceExchange
 from meshinfer.planning.model_card import ModelCard
@@ -47,6 +51,8 @@ KEEP_SECONDS = 3 * ANSWER_SECONDS
 """How long a result is kept for a node that does not ask again."""
 FILES_AT_ONCE = 4
 """As many as are downloaded in parallel. With fewer, a fast connection to the hub is not used fully."""
+WINDOW_BYTES = 8 * GIB
+"""The most that is staged at once of a file that the disk cannot hold. Each window costs a few seconds."""
 CALL_SECONDS = ANSWER_SECONDS + 20.0
 ANNOUNCE_SECONDS = 10.0
 LOOK_SECONDS = 0.2
@@ -159,7 +165,7 @@ class Spreading:
     async def _has_newer_revision(self, info: ModelInfo, report: ReportProgress) -> bool:
         """Whether the hub has another revision of a model that the mesh got from it."""
         (repository, _, revision), hub = info.repository.rpartition("@"), self._this_node.hub_models
-        if hub is None or repository != info.card.model_id:
+        if hub is None or info.card.model_id not in (repository, split_tag(repository)[0]):
             return False
         try:
             return (await hub.get(info.card.model_id, fresh_seconds=0)).model.download.revision != revision
@@ -233,13 +239,19 @@ class Spreading:
     ) -> ModelInfo | None:
         """The description of the model, or None if it can only be pulled as a whole."""
         names: tuple[str, ...] = ()
+        planned: list[tuple[str, ...]] = []
+        """What is staged next: some files, or one window after the other."""
         missing_before: frozenset[str] | None = None
-        done = total = 0
+        done = reached = total = 0
 
         def download(moment: Progress) -> None:
             """Show the bytes of the whole model, not of the present files."""
             is_download = total and moment.total_bytes and moment.what.startswith("downloading")
-            report(Progress(moment.what, done + moment.done_bytes * is_download, total) if total else moment)
+            report(
+                Progress(moment.what, done + (moment.done_bytes if is_download else reached), total)
+                if total
+                else moment
+            )
 
         while True:
             try:
@@ -257,23 +269,31 @@ class Spreading:
             if not missing:
                 await trio.to_thread.run_sync(discard_staged, model_id, self._store)
                 return staged.info
-            if names and missing == missing_before:
+            if not staged.names.issubset(missing):
+                planned = []
+            if names and not planned and missing == missing_before:
                 raise PeerLost(f"spreading {model_id} makes no progress", do="pull again to continue")
             missing_before = missing
             await trio.to_thread.run_sync(staged.delete_weights)
             total = sum(file.size_bytes for file in staged.info.files)
             done = total - sum(file.size_bytes for file in staged.info.files if file.name in missing)
-            names = self._next_files([file for file in staged.info.files if file.name in missing])
+            files = [file for file in staged.info.files if file.name in missing]
+            names, *planned = planned or await trio.to_thread.run_sync(self._next_files, files, staged.index)
+            reached = window[1] if (window := window_among(names)) else 0
 
-    def _next_files(self, missing: Sequence[ModelFile]) -> tuple[str, ...]:
-        """The next files to download: as many as half of the free disk can hold."""
-        names, left = [missing[0].name], shutil.disk_usage(self._store.root).free // 2 - missing[0].size_bytes
+    def _next_files(self, missing: Sequence[ModelFile], index: PieceIndex) -> list[tuple[str, ...]]:
+        """The next files to download: as many as half of the free disk can hold, or the windows of a larger GGUF file."""
+        free = shutil.disk_usage(self._store.root).free
+        names, left = [missing[0].name], free // 2 - missing[0].size_bytes
+        if left < 0 and is_gguf_weights(missing[0].name):
+            # A quarter, because this node's own share grows meanwhile.
+            return [(window,) for window in windows_of(index, missing[0].name, min(free // 4, WINDOW_BYTES))]
         for file in missing[1:FILES_AT_ONCE]:
             left -= file.size_bytes
             if left < 0:
                 break
             names.append(file.name)
-        return tuple(names)
+        return [tuple(names)]
 
     # --- shares ---------------------------------------------------------------------------------
 

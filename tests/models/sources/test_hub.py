@@ -237,8 +237,8 @@ def test_a_repository_without_usable_weights_is_refused_by_its_names(store: Mode
     del files["model.safetensors"]
     with pytest.raises(BadInput, match=r"pytorch_model\.bin"):
         get(store)
-    hub.repositories[REPOSITORY] = {"tiny-IQ2_XXS.gguf": b"GGUF"}
-    with pytest.raises(BadInput, match=r"only GGUF files of the types IQ2_XXS; expected one of Q4_K_M"):
+    hub.repositories[REPOSITORY] = {"mmproj-F16.gguf": b"GGUF"}
+    with pytest.raises(BadInput, match="has no model in GGUF format"):
         get(store)
     assert hub.served == []
 

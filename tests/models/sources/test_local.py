@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import shutil
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -23,12 +24,13 @@ from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.adapters import ADAPTER, STORED_ADAPTER
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.sources import gguf
 from meshinfer.models.sources.other_stores import find_model, found_models, not_stored
 from meshinfer.models.store import ModelStore
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import write_atomically
 from meshinfer_testing.hub_server import HubServer, hub_server
 from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
@@ -44,18 +46,18 @@ GGUF = b"GGUF" + (3).to_bytes(4, "little") + bytes(16)
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The home directory of a user who has no models yet. The engine's jobs, which take seconds, are replaced."""
 
-    def convert(source: Path, target: Path, _watch: ProgressObserver, **_: bool) -> None:
-        write_tiny_model(target, source.read_bytes()[-1:])
-        (target / "chat_template.jinja").unlink()
+    def derive(_files: object, target: Path, _watch: object) -> engine_jobs.DerivedFromGguf:
         template = "{% for each in messages %}{{ each.content }}|{% endfor %}"
         (target / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
-        (target / "generation_config.json").write_text("{}")
+        for name in ("config.json", "tokenizer.json", "generation_config.json"):
+            (target / name).write_text("{}")
+        return engine_jobs.DerivedFromGguf("", 1, ())
 
     forget_hub_settings(monkeypatch, tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "user"))
     monkeypatch.delenv("OLLAMA_MODELS", raising=False)
     monkeypatch.setattr("meshinfer.models.sources.other_stores._SERVICE_ROOTS", ())
-    monkeypatch.setattr(gguf, "convert_gguf", convert)
+    monkeypatch.setattr(engine_jobs, "derive_from_gguf", derive)
     monkeypatch.setattr(engine_jobs, "check_runs", lambda directory, watch: None)
     return tmp_path / "user"
 
@@ -77,17 +79,25 @@ def hub(source: Path, monkeypatch: pytest.MonkeyPatch) -> Generator[HubServer]:
         yield started
 
 
+def describe(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
+    """A GGUF file gets the card of the tiny model that is filled with its last byte."""
+    if not (files := stored_gguf(directory)):
+        return describe_tiny(directory, model_id, watch)
+    with tempfile.TemporaryDirectory() as temporary:
+        return describe_tiny(write_tiny_model(Path(temporary, "tiny"), files[0].read_bytes()[-1:]), model_id, watch)
+
+
 def get(store: ModelStore, what: object, as_id: str | None = None, **options: Any) -> str:
     """Pull, and return what the user is told."""
     notes: list[str] = []
-    pull(str(what), store, lambda _: None, as_id, describe=describe_tiny, notify=notes.append, **options)
+    pull(str(what), store, lambda _: None, as_id, describe=describe, notify=notes.append, **options)
     return " ".join(notes)
 
 
 def weights_of(store: ModelStore, model_id: ModelId) -> bytes:
     """The byte of which the stored weights consist."""
     store.verify(model_id, deep=True)
-    return (store.path(model_id) / WEIGHTS).read_bytes()[-1:]
+    return next(store.path(model_id).glob("model.*")).read_bytes()[-1:]
 
 
 def in_ollama(user: Path, name: str = "pocket/135m", **layers: bytes) -> Path:
@@ -145,7 +155,7 @@ def test_models_of_other_programs_are_listed(user: Path, source: Path, tmp_path:
 
     assert [(model.name, model.model_id, model.program) for model in found_models()] == [
         ("pocket:135m", POCKET, "Ollama"),
-        ("studio/Tiny-GGUF:Q8_0", "studio/Tiny-GGUF", "LM Studio"),
+        ("studio/Tiny-GGUF:Q8_0", "studio/Tiny-GGUF__Q8_0", "LM Studio"),
         ("studio/Tiny-MLX", "studio/Tiny-MLX", "LM Studio"),
         (REPOSITORY, REPOSITORY, "Hugging Face cache"),
     ]
@@ -157,11 +167,15 @@ def test_models_of_other_programs_are_listed(user: Path, source: Path, tmp_path:
 
 
 @pytest.mark.parametrize("form", ["name", "id", "manifest", "blob"])
-def test_a_model_of_ollama_is_taken_and_outlives_ollama_rm(user: Path, store: ModelStore, form: str) -> None:
+def test_a_model_of_ollama_is_taken_and_outlives_ollama_rm(
+    user: Path, store: ModelStore, form: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshinfer.models.sources.local_files.clone", lambda source, target: False)
     manifest = in_ollama(user)
     (blob,) = (user / ".ollama/models/blobs").iterdir()
     get(store, {"name": "pocket:135m", "id": POCKET, "manifest": manifest, "blob": blob}[form])
     assert blob.read_bytes() == GGUF + b"\1"
+    assert blob.samefile(store.path(POCKET) / "model.gguf")
     assert not_stored(store) == ()
     in_ollama(user, model=GGUF + b"\2")
     assert "has changed" in get(store, "pocket:135m")
@@ -176,12 +190,24 @@ def test_an_alias_does_not_mean_a_model_of_ollama(user: Path) -> None:
     assert find_model("qwen3-8b") is None
 
 
-def test_a_gguf_file_in_the_hubs_cache_is_followed_to_its_next_revision(store: ModelStore) -> None:
+def test_a_gguf_file_in_the_hubs_cache_is_followed_to_its_next_revision(
+    store: ModelStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     in_hub_cache("owner/gguf", {"tiny-Q8_0.gguf": GGUF + b"\3"})
-    get(store, "owner/gguf:Q8_0")
+    get(store, "owner/gguf")
     in_hub_cache("owner/gguf", {"tiny-Q8_0.gguf": GGUF + b"\4"}, "b" * 40)
+    os.utime(Path(constants.HF_HUB_CACHE, "models--owner--gguf/refs/main"), (2**32, 2**32))  # the clock may be coarse
     get(store, "owner/gguf")
     assert weights_of(store, ModelId("owner/gguf")) == b"\4"
+
+
+def test_a_quantisation_in_lm_studio_is_found_by_its_tag(user: Path, store: ModelStore) -> None:
+    write(user / ".lmstudio/models/studio/Tiny", {"tiny-Q8_0.gguf": GGUF + b"\1", "tiny-UD-Q4_K_XL.gguf": GGUF + b"\2"})
+    for name in ("studio/tiny:q8_0", "studio/Tiny:Q4_K_XL", "studio/Tiny"):
+        get(store, name)
+    found = {model.model_id: weights_of(store, model.model_id) for model in store.held()}
+    assert found == {"studio/Tiny__Q8_0": b"\1", "studio/Tiny__Q4_K_XL": b"\2", "studio/Tiny": b"\2"}
 
 
 def test_a_modelfile_is_applied_or_named(user: Path, store: ModelStore) -> None:

@@ -43,6 +43,8 @@ from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import HubModel
 from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
 from meshinfer_testing.tiny_model import safetensors_bytes, write_tiny_model
+from tests.engine.llama.tiny_models import tiny_model
+from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.models.layers_kit import Node
 
@@ -78,6 +80,7 @@ class MeshNode(Node):
         super().__init__(name, home / "models", nodes)
         self.shares = shares
         self.main_node_id = ""
+        self.reads_gguf = True
         self.most_sessions = 4
         self.revision = REVISION
         """The hub's newest one."""
@@ -104,6 +107,7 @@ class MeshNode(Node):
                     node.node_id,
                     holds=(),
                     main_node_id=getattr(node, "main_node_id", ""),
+                    reads_gguf=getattr(node, "reads_gguf", True),
                     models=node.store.held(),
                     parts=node.parts.announced_parts(),
                     rank_parts=node.parts.announced_rank_parts(),
@@ -225,6 +229,34 @@ async def test_each_node_gets_its_share_and_the_hub_sends_each_file_once(
     indexed = whole.with_index(MODEL)
     assert indexed is not None
     assert indexed.index == part.index
+
+
+async def test_a_gguf_file_larger_than_the_disk_is_spread_in_windows(
+    hub: HubServer, nodes: dict[NodeId, Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gguf_kit.run_jobs_here(monkeypatch)
+    file, model_id = tiny_model("qwen35", tmp_path, layers=LAYERS), ModelId("owner/gguf__Q8_0")
+    hub.repositories["owner/gguf"] = {"gguf-Q8_0.gguf": file}
+    anna, ben, size = node(nodes, "anna"), node(nodes, "ben"), file.stat().st_size
+    monkeypatch.setattr(spreading, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1.9 * size)))
+
+    await anna.spreading.spread(model_id, lambda _: None)
+
+    assert (layers(anna), layers(ben)) == (((0, 2),), ((2, 4),))
+    spans = [span.removeprefix("bytes=").split("-") for method, _, span in hub.served if method == "GET"]
+    assert max(int(last) + 1 - int(first) for first, last in spans) < size / 2
+    whole = ModelStore(tmp_path / "whole")
+    pull(str(file), whole, lambda _: None, model_id, describe=gguf_kit.describe)
+    indexed, part = whole.with_index(model_id), ben.parts.find(model_id)
+    assert indexed
+    assert part
+    assert (indexed.info, indexed.index) == (part.info, part.index)
+
+    # A node of an earlier release learns why it gets no card, and so neither plans nor copies the model.
+    chris = node(nodes, "chris")
+    chris.reads_gguf = False
+    with pytest.raises(PeerLost, match=r"is stored in GGUF format\. Update meshinfer on"):
+        await chris.cards.get(model_id)
 
 
 async def test_the_ranks_of_a_tensor_group_get_their_shares(

@@ -1,0 +1,92 @@
+"""The jobs for a model in GGUF format, which both engines may run: its derived files, and one card for all engines.
+
+Neither needs llama.cpp, and their results are the same with or without it. MLX is loaded only for a model that it runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import ModelId
+from meshinfer.engine.interface import find_engine
+from meshinfer.engine.llama import describe as llama
+from meshinfer.models.formats.adapters import ADAPTER
+from meshinfer.models.formats.config import read_json, write_json
+from meshinfer.models.formats.extras import LLAMA
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_architectures import llama_refusal
+from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config, mlx_refusal
+from meshinfer.models.pieces import UNUSED, TensorUse, joined
+from meshinfer.planning.model_card import EngineCard, ModelCard
+from meshinfer.text.gguf.files import NEEDS_LLAMA, write_text_files
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.placement import DEFAULT_ENGINE
+
+
+def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tuple[str, ...]]:
+    """Write the config and the text files of the model in `files`. Returns the fields of `engine_jobs.DerivedFromGguf`.
+
+    Raises:
+        BadInput: no engine runs it.
+        CorruptModel: its header is invalid.
+    """
+    header = read_model_header(files)
+    if header.metadata.get("general.type") == "adapter":
+        raise BadInput(
+            f"{files[0].name} is a LoRA adapter in GGUF format, which cannot be applied",
+            do="pull the adapter's directory as PEFT or mlx-lm saved it",
+        )
+    if refusal := llama_refusal(header):
+        raise BadInput(f"{files[0].name} {refusal}")
+    needs_llama = bool(mlx_refusal(header))
+    card = llama.card_of(header, ModelId(files[0].name), "unknown")
+    notes = write_text_files(header, directory)
+    write_json(directory / CONFIG, _llama_config(card) if needs_llama else mlx_config(header))
+    weight_bytes = card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED)
+    return LLAMA if needs_llama else _tokenizers_extra(directory), weight_bytes, notes
+
+
+def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
+    """As `Engine.describe`, for all engines that run the stored model. A stage gets the tensors that any of them needs."""
+    header = read_model_header(stored_gguf(directory), vocabulary=False)
+    config = read_json(directory / CONFIG)
+    has_adapter = ADAPTER in config
+    if BLOCKS not in config or mlx_refusal(header):  # the version that derived the config may have judged otherwise
+        if has_adapter:
+            raise BadInput(
+                f"the base model of {model_id} needs llama.cpp, but only MLX applies adapters",
+                do="name another base model with --base",
+            )
+        return llama.describe(directory, model_id, digest)
+    card, uses = find_engine().describe(directory, model_id, digest)
+    card = replace(card, extra=_tokenizers_extra(directory), engines=(EngineCard(DEFAULT_ENGINE, card.cut_points),))
+    if has_adapter:
+        return card, dict(uses)
+    other, its_uses = llama.describe(directory, model_id, card.digest)
+    both = {key: _joined(uses.get(key, TensorUse(UNUSED)), use) for key, use in its_uses.items()}
+    return replace(card, engines=(*card.engines, *other.engines)), both
+
+
+def _joined(of_mlx: TensorUse, of_llama: TensorUse) -> TensorUse:
+    layer = joined(of_mlx.layer, of_llama.layer)
+    return of_mlx if layer == of_mlx.layer else TensorUse(layer)
+
+
+def _tokenizers_extra(directory: Path) -> str:
+    return LLAMA if read_json(directory / "tokenizer_config.json").get(NEEDS_LLAMA) else ""
+
+
+def _llama_config(card: ModelCard) -> dict[str, Any]:
+    """The part of a config that an origin reads. llama.cpp itself reads the header."""
+    return {
+        "model_type": card.model_type,
+        "num_hidden_layers": card.layer_count,
+        "hidden_size": card.hidden_size,
+        "vocab_size": card.vocab_size,
+        "max_position_embeddings": card.max_context_tokens,
+    }

@@ -1,0 +1,138 @@
+"""Chooses among the GGUF files of a repository by their names, and gives each choice a model id. Pure.
+
+A repository usually has one model in many quantisations. A *tag* names one of them, as in `owner/name:Q8_0`; it may also be
+another part of a file's name. Ids cannot have a colon, so the tag follows two underscores:
+
+    owner/name                the best 4-bit quantisation
+    owner/name__UD-Q4_K_XL    owner/name:ud-q4_k_xl
+    owner/name__gguf-compact  owner/name:compact
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY, SHARD, gguf_type, missing_shards, shard_set
+from meshinfer.models.ollama_names import id_part
+
+TAKEN_TYPES = ("Q4_K_M", "MXFP4")
+"""The quantisations that are taken first. Few repositories have both."""
+_PREFERRED = (
+    *TAKEN_TYPES, "Q4_K_S", "IQ4_XS", "IQ4_NL", "Q4_0", "Q4_1", "Q4_K_XL", "Q4_K_L", "Q4_K", "NVFP4", "Q5_K_M", "Q5_K_S", "Q5_0",
+    "Q5_1", "Q5_K_XL", "Q6_K", "Q6_K_XL", "Q8_0", "Q8_K_XL", "BF16", "F16", "FP16", "F32", "Q3_K_L", "Q3_K_M", "Q3_K_S", "Q2_K", "",
+    "Q3_K_XL", "IQ3_M", "IQ3_S", "IQ3_XS", "IQ3_XXS", "Q2_K_XL", "IQ2_M", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_M", "IQ1_S",
+)  # fmt: skip
+"""With 4 bits a model is close to the original; with 3 it is not. The empty one is a file whose name has no quantisation."""
+_DRAFTS = ("mtp-", "mtp_", "dflash-", "eagle3-")
+"""How the names of separate heads for speculative decoding begin. `NAME-MTP-Q8_0.gguf` is a whole model with its head."""
+
+
+def quantisation_of(name: str) -> str:
+    """The quantisation in a file's name, or else in its folder's, in upper case: `UD-Q4_K_XL`. Empty if there is none."""
+    for part in reversed(name.split("/")):
+        if kind := gguf_type(part):
+            return f"UD-{kind}" if re.search(rf"(?<![A-Z0-9])UD[-_]{kind}", part.upper()) else kind
+    return ""
+
+
+def is_model(name: str) -> bool:
+    """Whether a file of a repository is a GGUF model, and not an image projector, an importance matrix or a separate head."""
+    folder, _, own = name.casefold().rpartition("/")
+    is_matrix = "imatrix" in own and not gguf_type(own)
+    is_head = own.startswith(_DRAFTS) or folder == "mtp"
+    return own.endswith(".gguf") and not ("mmproj" in name.casefold() or is_matrix or is_head or own == GGUF_VOCABULARY)
+
+
+def with_tag(repository: str, tag: str) -> str:
+    """The id of the model that `repository:tag` means."""
+    if not tag:
+        return repository
+    is_quantisation = quantisation_of(tag) == tag.upper()
+    return f"{repository}__{tag.upper()}" if is_quantisation else f"{repository}__gguf-{id_part(tag)}"
+
+
+def split_tag(model_id: str) -> tuple[str, str]:
+    """The inverse of `with_tag`. The tag is empty for other ids."""
+    for underscores in re.finditer("(?=__)", model_id):
+        repository, tag = model_id[: underscores.start()], model_id[underscores.start() + 2 :].removeprefix("gguf-")
+        if "/" in repository and tag and with_tag(repository, tag) == model_id:
+            return repository, tag
+    return model_id, ""
+
+
+def typed_name(model_id: str) -> str:
+    """An id as people write it: `owner/name:Q8_0`."""
+    return ":".join(filter(None, split_tag(model_id)))
+
+
+def tag_of_file(repository: str, file: str) -> str:
+    """The tag for a file of a repository: its quantisation, or its name if that says more than the repository's."""
+    own = file.rpartition("/")[2]
+    stem = match[1] if (match := SHARD.fullmatch(own)) else own[: -len(".gguf")]
+    kind = quantisation_of(file)
+    is_plain = _letters(stem).replace(_letters(kind), "") in _letters(repository)
+    return kind if kind and (is_plain or len(repository) + len(stem) > 89) else stem  # an id has up to 96 characters
+
+
+def is_default(tag: str) -> bool:
+    """Whether a tag usually means the same files as no tag. Earlier releases stored these under the repository's id."""
+    kind = quantisation_of(tag)
+    return bool(tag) and gguf_type(kind) in ("", *TAKEN_TYPES)
+
+
+def same_quantisation(one: str, other: str) -> bool:
+    """Whether two quantisations differ only in what people leave out, as `UD-Q4_K_XL` and `Q4_K_XL` do."""
+    return _plain(one) == _plain(other)
+
+
+def chosen_files(names: Collection[str], tag: str, where: str) -> list[str]:
+    """The files of the model that `tag` names, in order; without a tag, those of the best 4-bit model or the closest to it.
+
+    Raises:
+        BadInput: there is no such model. The text lists those that exist.
+        CorruptModel: one of its parts is missing.
+    """
+    models = sorted(filter(is_model, names), key=lambda name: (len(shard_set(name)[0].rpartition("/")[2]), name))
+    if not tag:
+        found = sorted(models, key=_rank)
+    elif quantisation_of(tag) == (kind := tag.upper()):
+        found = [name for name in models if quantisation_of(name) == kind]
+        found += [name for name in models if same_quantisation(quantisation_of(name), kind)]
+    else:
+        word = re.compile(rf"(^|[-._]){re.escape(id_part(tag))}($|[-.])", re.IGNORECASE)
+        found = [name for name in models if word.search(name.replace("/", "-")) or word.search(id_part(name))]
+    if not found:
+        raise _no_such(models, tag, where)
+    parts = sorted(name for name in models if shard_set(name) == shard_set(found[0]))
+    if missing := missing_shards(parts):
+        raise CorruptModel(f"{missing[0]} is missing in {where}", do="choose another quantisation, or try again later")
+    return parts
+
+
+def tags_in(names: Collection[str]) -> list[str]:
+    """A tag for each model among these files, by number of bits."""
+    tags = {quantisation_of(name) or tag_of_file("", name) for name in names if is_model(name)}
+    return sorted(tags, key=lambda tag: (int(bits[0]) if (bits := re.search(r"\d{1,2}", tag)) else 0, tag))
+
+
+def _no_such(models: Collection[str], tag: str, where: str) -> BadInput:
+    if not models:
+        return BadInput(f"{where} has no model in GGUF format", do=f"pull {where} without a tag" if tag else "")
+    tags = tags_in(models)
+    best = quantisation_of(min(models, key=_rank)) or tags[0]
+    return BadInput(f"{where} has no {tag[:80]}, only {', '.join(tags[:60])}", do=f"name one of these: {where}:{best}")
+
+
+def _rank(name: str) -> int:
+    kind = _plain(quantisation_of(name))
+    return _PREFERRED.index(kind) if kind in _PREFERRED else len(_PREFERRED)
+
+
+def _plain(kind: str) -> str:
+    return kind.removeprefix("UD-").removesuffix("_MOE")
+
+
+def _letters(text: str) -> str:
+    return re.sub(r"[^a-z0-9]", "", text.casefold())

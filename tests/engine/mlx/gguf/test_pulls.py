@@ -1,0 +1,91 @@
+"""Pulls of GGUF files that both engines run, and of those that an earlier release has converted."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshinfer.base.ids import ModelId
+from meshinfer.engine.mlx.describe import describe_model
+from meshinfer.engine.mlx.gguf.convert import convert_gguf
+from meshinfer.models import engine_jobs
+from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.models.parts import PartStore
+from meshinfer.models.pieces import bytes_in
+from meshinfer.models.progress import ProgressObserver
+from meshinfer.models.pull import pull
+from meshinfer.models.sources.gguf import convert_into
+from meshinfer.models.store import ModelStore
+from meshinfer.planning.model_card import ModelCard
+from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
+from tests.models import gguf_kit
+
+TINY = ModelId("tiny")
+
+
+def describe(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
+    return (
+        gguf_kit.describe(directory, model_id, watch) if stored_gguf(directory) else describe_model(directory, model_id)
+    )
+
+
+def get(store: ModelStore, what: object) -> str:
+    """Pull, and return what the user is told."""
+    notes: list[str] = []
+    pull(str(what), store, lambda _: None, describe=describe, notify=notes.append)
+    return " ".join(notes)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    tiny = TinyGguf()
+    tiny.kinds = {name: blocks_of(2) for name, shape in tiny.shapes.items() if len(shape) == 2}
+    tiny.write(tmp_path / "tiny.gguf")
+    return tmp_path / "tiny.gguf"
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModelStore:
+    def convert(source: Path, target: Path, _watch: object, **options: Any) -> None:
+        convert_gguf(source, target, keep_blocks=True, **options)
+
+    gguf_kit.run_jobs_here(monkeypatch)
+    monkeypatch.setattr(engine_jobs, "convert_gguf", convert)
+    monkeypatch.setattr("meshinfer.models.formats.extras.installed_extras", tuple)
+    return ModelStore(tmp_path / "models")
+
+
+def test_one_stored_file_serves_both_engines_and_needs_no_extra(store: ModelStore, tmp_path: Path) -> None:
+    tiny = TinyGguf()
+    tiny.write(tmp_path / "tiny.gguf")
+    get(store, tmp_path / "tiny.gguf")
+    whole = store.with_index(TINY)
+    assert whole
+    card, index = whole.info.card, whole.index
+    assert (card.engine_names, card.extra) == (("mlx", "llama"), "")
+    of_all, of_rank = (bytes_in(index.needed_by(0, card.layer_count, card.layer_count, 0, ranks)) for ranks in (1, 2))
+    assert of_rank < 0.6 * of_all
+    part = PartStore(tmp_path / "other").begin(whole.info, index, for_rank=True)
+    assert any(piece.divided for piece in index.pieces)
+    assert not any(map(part.is_grouped, index.pieces)), "llama.cpp could not read it"
+
+
+def test_a_converted_model_keeps_its_form_until_its_source_changes(store: ModelStore, file: Path) -> None:
+    with store.making(TINY, ProgressObserver()) as staging:  # as the second release pulled it
+        staging.begin(f"gguf {file} of {file.stat().st_size} bytes, {file.stat().st_mtime_ns}")
+        convert_into(file, staging, ProgressObserver())
+        converted = store.publish(staging, {}, describe, ProgressObserver())
+    assert (get(store, file), store.info(TINY)) == ("", converted)
+
+    (store.path(TINY) / "model.safetensors").write_bytes(b"damaged")
+    assert get(store, TINY) == "tiny was damaged and is repaired."
+    assert store.info(TINY) == converted
+    assert json.loads((store.path(TINY) / "meshinfer.json").read_text())["format"] == 1
+
+    shutil.move(shutil.copyfile(file, file.with_suffix(".new")), file)
+    assert "now stored in GGUF format" in get(store, TINY)
+    assert [path.read_bytes() for path in store.path(TINY).glob("model*")] == [file.read_bytes()]
