@@ -70,8 +70,10 @@ def _print_started(url: str, home: Path) -> None:
         err.print(Text(f"  {label:<14}", style="dim") + Text(text), soft_wrap=True)
 
 
-def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
+def provide_model(name: str, url: str, api_key: str, home: Path | None, *, must_fit: bool = False) -> str:
     """The id of the model that `name` means. If the mesh lacks it, it is pulled to the node at `url`.
+
+    With `must_fit`, a GGUF model that is larger than the mesh's memory is refused before its download.
 
     Raises:
         MeshinferError: the name is unknown or ambiguous, or the pull fails.
@@ -86,7 +88,7 @@ def provide_model(name: str, url: str, api_key: str, home: Path | None) -> str:
     if (model := found.get(what, what)) in held:
         return model
     if is_own:
-        return get_model(what, place, api_key, check_for_update=False, must_fit=True).card.model_id
+        return get_model(what, place, api_key, check_for_update=False, must_fit=must_fit).card.model_id
     if is_path(what):
         raise NoAgent(f"the agent at {url} cannot read {what}", do=f"run `meshinfer pull {what}` on its machine")
     return pull_by_agent(url, api_key, {"model": what})

@@ -172,7 +172,8 @@ def run(
     only_loads = prompt == [""]  # as in Ollama
     question = None if only_loads else whole_question(prompt or [])
     url = provide_agent(api, home, api_key)
-    dials = Dials(url, api_key, provide_model(model, url, api_key, home), max_tokens, temperature, seed)
+    model = provide_model(model, url, api_key, home, must_fit=not experts_on_disk)
+    dials = Dials(url, api_key, model, max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
     if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
         reserve(dials, context, concurrency, kv_cache, engines)

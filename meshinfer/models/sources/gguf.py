@@ -92,7 +92,7 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
         raise NoRoom(
             f"{name} needs {format_bytes(derived.weight_bytes)} for its weights, "
             f"but this mesh has {format_bytes(staging.mesh_memory_bytes)} of memory",
-            do=f"choose a smaller quantisation or add a node; `meshinfer pull {name}` stores it anyway",
+            do=f"choose a smaller quantisation or add a node; `meshinfer plan {name}` shows what else helps",
         )
     if runs and derived.extra not in staging.mesh_extras:
         require_extra(derived.extra, typed_name(staging.model_id))

@@ -174,7 +174,7 @@ def test_a_model_of_another_program_is_offered_first(
 ):
     snapshot = tmp_path / "hub" / "models--owner--pocket" / "snapshots" / "main"
     snapshot.mkdir(parents=True)
-    (snapshot / "pocket-Q4_0.gguf").write_bytes(b"GGUF")
+    (snapshot / "pocket.gguf").write_bytes(b"GGUF\3" + bytes(19))
     with open_page(start_node(), "#/models") as page:
         first = page.get_by_role("list", name="Models to download").locator("li").first
         expect(first).to_contain_text("already here, in Hugging Face cache")
