@@ -79,7 +79,7 @@ class GraphHook:
             backend_apply=lc.llama_sampler_i_backend_apply(self._apply),
         )
         chain = lc.llama_sampler_chain_init(lc.llama_sampler_chain_default_params())
-        resources.callback(lc.llama_sampler_free, chain)
+        resources.callback(lambda: (lc.llama_sampler_free(chain), self))  # the sampler points to our functions
         lc.llama_sampler_chain_add(chain, lc.llama_sampler_init(ctypes.pointer(self._functions), None))
         self._config = lc.llama_sampler_seq_config(_NO_SEQUENCE, ctypes.cast(chain, POINTER))
 

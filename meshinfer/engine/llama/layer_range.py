@@ -20,6 +20,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolE
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
+from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
@@ -151,9 +152,11 @@ def load_range(
     needed = [tensor for tensor in layers.sources if tensor.name not in unused]
     weight_bytes = sum(tensor.size_bytes for tensor in needed if tensor.name not in on_disk)
     reports = _Progress(progress, weight_bytes, end - start)
+    start_backends()
+    if not is_whole:
+        check_slice(header, layers, directory)
     _wait_for(needed, directory, files_pending, reports.waiting)
 
-    start_backends()
     parameters = model_parameters(offload, layers.lead_in + end - start, after=layers.further_layers)
     with ExitStack() as resources, logged_lines():
         resources.callback(lambda: parameters)  # the model keeps pointers to its arrays

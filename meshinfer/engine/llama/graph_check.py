@@ -1,0 +1,142 @@
+"""Checks that llama.cpp computes a slice's layers as it does in the whole model, before any weight is read.
+
+llama.cpp builds the graphs of both without memory. Nodes that read the same weight or write the same cache are paired. From
+there, both graphs are followed back to the slice's inputs: each operation, its constants and its operands must be the same.
+
+This finds what tiny test models do not show, such as an attention scale that llama.cpp takes from the number of layers.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.cuts import EMBEDDING, HEAD, layer_count
+from meshinfer.engine.llama.devices import model_parameters
+from meshinfer.engine.llama.ggml import TENSOR_STRIDE, Tensor
+from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook, embedding_lookup
+from meshinfer.engine.llama.library import failure, lc, logged_lines
+from meshinfer.engine.llama.slice_file import load_slice
+from meshinfer.engine.llama.slices import Content, Role, Slice, slice_of
+from meshinfer.models.formats.gguf import GgufHeader
+from meshinfer.topology.placement import NO_OFFLOAD
+
+_CONTEXT_TOKENS = 16384
+"""Longer than any sliding window, whose mask then has another shape."""
+_BATCH_TOKENS = 16
+_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$")
+_GET_ROWS, _RESHAPE, _VIEW = map(ggml.op_number, ("GET_ROWS", "RESHAPE", "VIEW"))
+_WRITES = tuple(map(ggml.op_number, ("SET_ROWS", "CPY")))
+
+
+class _Recording:
+    """A slice's graph, with the names that its weights and caches have in the whole model."""
+
+    def __init__(self, layers: Slice, directory: Path, resources: ExitStack) -> None:
+        self._layers = layers
+        self._cut = GraphCut(layers, np.zeros(1, np.uint8), frozenset(), _BATCH_TOKENS, resources)
+        parameters = model_parameters(NO_OFFLOAD, len(layers.layers))
+        parameters.no_alloc = True
+        empty = replace(layers, tensors=tuple((tensor, Content.ZEROS) for tensor, _ in layers.tensors))
+        model, _ = load_slice(empty, parameters, directory, resources)
+        if not model:
+            raise failure("llama.cpp cannot load this model", CorruptModel)
+        resources.callback(lambda: (parameters, lc.llama_model_free(model)))
+        settings, hook = lc.llama_context_default_params(), GraphHook(self._record, resources)
+        settings.n_ctx, settings.swa_full = _CONTEXT_TOKENS, False
+        settings.n_batch = settings.n_ubatch = _BATCH_TOKENS
+        hook.install(settings)
+        if not (context := lc.llama_init_from_model(model, settings)):
+            raise failure("llama.cpp cannot build this model's graph", CorruptModel)
+        resources.callback(lc.llama_free, context)
+        hook.check()
+
+    def _record(self, graph: Graph) -> None:
+        self.entries, self.lookup, self.logits = [], embedding_lookup(graph), graph.logits
+        if not (self._layers.is_first and self._layers.is_last):
+            self.entries = self._cut.cut(graph)
+        self._addresses = range(graph.first, graph.end, TENSOR_STRIDE)
+        self._copy = ctypes.create_string_buffer(ctypes.string_at(graph.first, graph.end - graph.first))
+
+    def __getitem__(self, address: int) -> Any:
+        if address in self._addresses:
+            return Tensor.from_buffer(self._copy, address - self._addresses.start)
+        return Tensor.from_address(address)
+
+    def origin(self, address: int) -> int:
+        """The node without what only the last layer has: the selection of the rows that get logits, and reshapes around it."""
+        while (node := self[address]).op == _RESHAPE or (node.op == _GET_ROWS and self[node.src[1]].name == b"out_ids"):
+            address = node.src[0]
+        return address
+
+    def stored_name(self, address: int) -> tuple[bytes, int]:
+        """For a weight or cache: its name without its layer, and that layer in the whole model or -1. Empty for a node."""
+        if address in self._addresses or not address:
+            return b"", -1
+        name = EMBEDDING.encode() if self[address].name == HEAD.encode() else self[address].name  # as if they were tied
+        layers, match = self._layers.layers, _LAYER_NUMBER.search(name)
+        is_known = match and int(match[0]) < len(layers) and layers[int(match[0])].role in (Role.OWN, Role.SHADOW)
+        return _LAYER_NUMBER.sub(b"", name), layers[int(match[0])].original if match and is_known else -1
+
+    def anchors(self, layers: range) -> dict[tuple[bytes, int], list[int]]:
+        """The nodes that read each weight of these layers, or write each of their caches."""
+        found: dict[tuple[bytes, int], list[int]] = {}
+        for address in self._addresses:
+            node = self[address]
+            is_write = node.op in _WRITES
+            for each in (node.view_src,) if is_write else filter(None, node.src):
+                name, layer = key = self.stored_name(each)
+                if layer in layers and (is_write or name.startswith(b"blk.")):
+                    found.setdefault(key, []).append(address)
+        return found
+
+    def summary(self, address: int) -> Sequence[object]:
+        """What must be equal in both graphs. Caches are laid out for all layers, so shapes and offsets may differ."""
+        node = self[address]
+        if address not in self._addresses:
+            return self.stored_name(address)
+        return node.op, () if node.op == _VIEW else tuple(node.op_params), () if node.op else tuple(node.ne)
+
+
+def check_slice(header: GgufHeader, layers: Slice, directory: Path) -> None:
+    """Raise BadInput unless the own layers of a slice have the graph that they have in the model of `header`."""
+    with ExitStack() as resources, logged_lines():
+        whole = _Recording(slice_of(header, 0, layer_count(header)), directory, resources)
+        difference = _difference(_Recording(layers, directory, resources), whole, layers)
+    if difference:
+        raise BadInput(
+            f"llama.cpp computes {difference} of this {header.architecture} model differently in a stage of layers "
+            f"{layers.start} to {layers.end - 1}",
+            do="run the model on one node, and report this",
+        )
+
+
+def _difference(part: _Recording, whole: _Recording, layers: Slice) -> str:
+    """The name of a node that differs. Empty if there is none."""
+    own = range(layers.start, layers.end)
+    anchors, expected = part.anchors(own), whole.anchors(own)
+    pairs = [(part.logits, whole.logits)] if layers.is_last else []
+    for key in anchors.keys() | expected.keys():
+        if len(anchors.get(key, ())) != len(expected.get(key, ())):
+            return f"the use of {key[0].decode()} in layer {key[1]}"
+        pairs += zip(anchors[key], expected[key], strict=True)
+    seen: set[tuple[int, int]] = set()
+    while pairs:
+        ours, theirs = pair = part.origin(pairs[-1][0]), whole.origin(pairs.pop()[1])
+        if pair in seen or ours in part.entries or (layers.is_first and pair == (part.lookup, whole.lookup)):
+            continue
+        seen.add(pair)
+        sources = [each for each in zip(part[ours].src, whole[theirs].src, strict=True) if any(each)]
+        if ours == part.lookup or part.summary(ours) != whole.summary(theirs) or not all(map(all, sources)):
+            return whole[theirs].name.decode() or "a node"
+        pairs += sources
+    return ""
