@@ -194,7 +194,7 @@ def _required_kinds(header: GgufHeader) -> list[list[bool]]:
     """The kinds of layers without one of which llama.cpp aborts: for each, which layers are of that kind."""
     layers, has_window = range(layer_count(header)), windows(header)
     kinds = [[bool(of_layer(header, "expert_used_count", layer)) for layer in layers]]
-    if not header.get("attn_res.block_size"):  # Inkling needs no window
+    if not (header.get("attn_res.block_size") or header.architecture in WINDOW_PERIODS):  # these get placeholders
         kinds.append(has_window)
     if header.architecture == "deepseek4":  # only these layers have an indexer
         kinds.append([ratio == 4 for ratio in header.get("attention.compress_ratios")[: len(layers)]])

@@ -33,7 +33,7 @@ from meshinfer.topology.placement import NO_OFFLOAD
 _CONTEXT_TOKENS = 16384
 """Longer than any sliding window, whose mask then has another shape."""
 _BATCH_TOKENS = 16
-_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$")
+_LAYER_NUMBER = re.compile(rb"(?<=^blk\.)\d+|(?<=_l)\d+$|(?<=-)\d+$")
 _GET_ROWS, _RESHAPE, _VIEW = map(ggml.op_number, ("GET_ROWS", "RESHAPE", "VIEW"))
 _WRITES = tuple(map(ggml.op_number, ("SET_ROWS", "CPY")))
 

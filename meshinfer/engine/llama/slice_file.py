@@ -148,7 +148,11 @@ class _OutsideTensors:
 
 
 def load_slice(
-    layers: Slice, parameters: Any, directory: Path, resources: ExitStack, on_read: Callable[[int], None] = lambda _: None
+    layers: Slice,
+    parameters: Any,
+    directory: Path,
+    resources: ExitStack,
+    on_read: Callable[[int], None] = lambda _: None,
 ) -> tuple[int | None, frozenset[int]]:
     """The `llama_model`, or None if llama.cpp fails, and its placeholders' tensors. Close `resources` after the model is freed."""
     outside = _OutsideTensors(layers.tensors, resources)

@@ -24,17 +24,13 @@ from meshinfer.engine.llama.cuts import (
     NGRAM_LAYERS,
     NGRAM_TABLE,
     Stream,
-    carried_width,
     layer_count,
     legal_cuts,
     tensor_use,
     vocabulary_size,
-    whole_reason,
 )
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, GgufValueType
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
-
-__all__ = ["carried_width", "layer_count", "legal_cuts", "slice_of", "tensor_use", "vocabulary_size", "whole_reason"]
 
 ENTRY, EXIT = "entry", "exit"
 """In place of a node's name: the input of the slice's first layer, and the output of its last."""
@@ -158,7 +154,7 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
         tensors = tuple((tensor, Content.STORED) for tensor in header.tensors.values())
         further = header.get("block_count") * header.get("num_loops", 1) - count + _loop_layers(metadata)
         return Slice(start, end, layers, metadata.values, tensors, {}, {}, has_vocabulary, further)
-    layers = _layers(header, start, end)
+    layers = stage_layers(header, start, end)
     _write_out_derived(metadata, header)
     _renumber(metadata, header, layers)
     return Slice(
@@ -179,14 +175,18 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
 # --- layers and streams ---------------------------------------------------------------------------
 
 
-def _layers(header: GgufHeader, start: int, end: int) -> tuple[Layer, ...]:
+def stage_layers(header: GgufHeader, start: int, end: int) -> tuple[Layer, ...]:
+    """The layers of the slice for `[start, end)`. Placeholders have the caches of their originals, or smaller ones."""
     before = [Layer(each, Role.SHADOW) for each in cuts.shadows(header, start)]
     after: list[Layer] = []
+    windowed = [layer for layer, has_window in enumerate(cuts.windows(header)) if has_window]
     if header.get("attn_res.block_size"):
         # A layer's index tells how many blocks it reads. Layers with a sliding window have the smallest caches.
-        has_window = cuts.windows(header)
-        smallest = next((each for each in range(1, len(has_window)) if has_window[each]), 1)
-        before = [Layer(smallest, Role.LEAD_IN)] * start
+        before = [Layer(next(filter(None, windowed), 1), Role.LEAD_IN)] * start
+    if header.architecture in cuts.WINDOW_PERIODS and windowed and not any(start <= each < end for each in windowed):
+        # llama.cpp aborts if a model with a sliding window has no layer with one.
+        before = [Layer(each, Role.LEAD_IN) for each in windowed if each < start][-1:]
+        after = [] if before else [Layer(windowed[0], Role.TRAILER)]
     if header.architecture == "deepseek41":
         before = before or [Layer(start - 1, Role.LEAD_IN)] * (start > 0)
         if (tables := header.get(NGRAM_LAYERS)) and start <= tables[0] < end:
