@@ -55,7 +55,7 @@ from meshinfer.serving.machine.gpu_nodes import (
     warn_of_unused,
 )
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS, OthersLoad, is_news
-from meshinfer.serving.machine.speed_probe import node_probe
+from meshinfer.serving.machine.speed_probe import device_probe, node_probe
 from meshinfer.serving.machine.usable_memory import UsableMemory
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles, keep_spare_copies
@@ -226,7 +226,13 @@ async def run_agent(
             gpu_free=gpu_free_bytes if machine.is_discrete else None,
         )
         rules = partial(device_rules, settings, is_further=further is not None)
-        devices = NodeDevices(settings, DevicePorts(this_node.own_card, this_node.announce, rules))
+        probe_of = partial(device_probe, this_node, serving.seats, store, parts)
+        devices = NodeDevices(
+            settings,
+            DevicePorts(
+                this_node.own_card, this_node.announce, rules, lambda device, build: probe_of(device, build).run()
+            ),
+        )
         runners.ran_out_of_memory, runners.pool_ran_out = memory.ran_out, devices.ran_out
         speed_probe = node_probe(
             this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit

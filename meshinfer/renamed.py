@@ -177,7 +177,6 @@ RENAMED = {
     "engine.mlx_groups": "engine.mlx.all_reduce",
     "engine.next_step": "engine.mlx.next_step",
     "engine.platform": "engine.mlx.platform",
-    "engine.repeat": "engine.mlx.repeat",
     "engine.replay_log": "pipeline.replay_log",
     "engine.sampling": "engine.mlx.sampling",
     "engine.slow_tokenizer": "engine.mlx.slow_tokenizer",

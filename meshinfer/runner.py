@@ -31,6 +31,7 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -51,10 +52,12 @@ from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.serving.machine.other_programs import wait_for_calm
+from meshinfer.system.disk_speed import mapped_read_rate
 from meshinfer.system.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
-from meshinfer.topology.placement import LLAMA_ENGINE, Seat
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Seat
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -105,6 +108,8 @@ def main() -> None:
     speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
     speed.add_argument("--seconds", type=float, default=5.0)
     speed.add_argument("--memory-bytes", type=int, default=0, help="0: do not test memory")
+    speed.add_argument("--device", default="", help="measure llama.cpp on this one of its devices")
+    speed.add_argument("--disk", type=Path, help="also measure the disk of this directory")
     reference = commands.add_parser("reference")
     reference.add_argument("directory", type=Path)
     reference.add_argument("question", type=Path)
@@ -141,7 +146,7 @@ def main() -> None:
         case "devices":
             _job(lambda: _devices(only_cpu=given.only_cpu))
         case "speed":
-            _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes))
+            _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes, given.device, given.disk))
         case _:
             _job(_accelerator)
 
@@ -371,19 +376,29 @@ def _reference(directory: Path, question: Path) -> str:
     return json.dumps(answer_reference(directory, json.loads(question.read_bytes()), platform))
 
 
-def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int) -> str:
+def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: str, disk: Path | None) -> str:
     # Other programs on this machine go first. The priority stays low, since the process ends after this job.
     lower_priority(10)
     named = [kind for kind in kinds.split(",") if kind]
     given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
     if len(given) != len(named):
         raise BadInput(f"{len(given)} shapes for {len(named)} kinds", expected="one for each, or none")
-    engine = find_engine()
+    if device == CPU_DEVICE:
+        hide_gpus()
+    elif device:
+        use_cuda()
+    engine = find_engine(LLAMA_ENGINE if device else DEFAULT_ENGINE)
     engine.prepare()
+    measure = engine.measure
+    if device:
+        from meshinfer.engine.llama import speed  # noqa: PLC0415 - needs the extra
+
+        measure = partial(speed.measure, device_id=device)
     wait_for_calm(seconds)  # an agent that has just started also starts its spare runner
     began = time.monotonic()
-    measured, memory = engine.measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
-    return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began)).decode()
+    measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
+    disk_rate = mapped_read_rate(disk) if disk else 0.0
+    return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, disk_rate)).decode()
 
 
 if __name__ == "__main__":

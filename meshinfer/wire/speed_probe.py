@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
-from meshinfer.base.bounds import at_least, sized
+from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.base.errors import BadInput
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.work import recurrence_of
@@ -20,6 +20,14 @@ from meshinfer.topology.speed import BLOCK_KINDS, FLOAT_KINDS, RECURRENCES, Node
 _AFFINE = re.compile(r"q([234568])g(16|32|64|128)")
 _OTHER_MODES = {"mxfp4": (4, 32), "mxfp8": (8, 32), "nvfp4": (4, 16)}
 _SHAPE = re.compile(r"([1-9][0-9]{0,5})x([1-9][0-9]{0,5})x([1-9][0-9]{0,3})x([1-9][0-9]{0,3})x([1-9][0-9]{0,6})")
+
+GGUF_KINDS = frozenset(
+    {
+        *FLOAT_KINDS, *BLOCK_KINDS, "nvfp4_gguf", "f8_e4m3", "q1_0", "q2_0", "tq1_0", "tq2_0",
+        "iq1_s", "iq1_m", "iq2_xxs", "iq2_xs", "iq2_s", "iq3_xxs", "iq3_s",
+    }
+)  # fmt: skip
+"""The kinds of weights that llama.cpp's probe can measure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,3 +171,5 @@ class SpeedReport:
     """None: not requested."""
     seconds: Annotated[float, at_least(0)]
     """Duration of the measurement, without starting the process."""
+    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    """See `NodeCard.disk_bytes_per_second`. 0: not requested, or not possible."""

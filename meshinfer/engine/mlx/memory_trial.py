@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import mlx.core as mx
 import psutil
 
-from meshinfer.engine.mlx.repeat import Clock
+from meshinfer.engine.repeat import Clock
 from meshinfer.wire.speed_probe import MemoryTrial, StoppedBy
 
 STEPS = 64

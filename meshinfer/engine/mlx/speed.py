@@ -19,7 +19,7 @@ Whole layers are measured instead of single matrix products, because the operati
 softmax, unpacking) also take time in proportion to the sizes: on a CPU a third of a prefill. The part that does not
 depend on the sizes is `l`, which the narrow layers show.
 
-Times are taken with `Platform.timer`. Runs in which another program took a core are left out (`engine.mlx.repeat`).
+Times are taken with `Platform.timer`. Runs in which another program took a core are left out (`engine.repeat`).
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ import mlx.core as mx
 from meshinfer.engine.mlx.cpu.library import resumer, thread_count
 from meshinfer.engine.mlx.platform import Platform
 from meshinfer.engine.mlx.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
-from meshinfer.engine.mlx.repeat import Clock, Times, repeat
 from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
+from meshinfer.engine.repeat import Clock, Times, repeat
 from meshinfer.planning.cost import many_rows_seconds
 from meshinfer.system.cpu import waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic

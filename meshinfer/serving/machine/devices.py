@@ -113,6 +113,8 @@ class DevicePorts:
     announce: Callable[..., object]
     """Sets fields of the card."""
     rules: Callable[[], DeviceRules]
+    measure: Callable[[Device, str], Awaitable[None]]
+    """Keeps a device's speeds with this build of llama.cpp on the card, until it is cancelled."""
     ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
     build: Callable[[], str] = installed_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
@@ -124,7 +126,6 @@ class NodeDevices:
 
     def __init__(self, settings: Settings, ports: DevicePorts) -> None:
         self._settings, self._ports = settings, ports
-        self._build: str | None = None
         self._devices: tuple[Device, ...] = ()
         self._room: dict[str, tuple[int, int]] = {}
         """For each further pool, its size and what runners could have of it."""
@@ -152,21 +153,31 @@ class NodeDevices:
     async def run(self) -> None:
         """Follow the installation and the free memory until cancelled."""
         while True:
-            has_extra = LLAMA_ENGINE in self._settings.offered_engines(self._ports.card().extras)
-            build = await trio.to_thread.run_sync(self._ports.build) if has_extra else ""
-            if build != self._build:
-                self._build = build
-                await self._list_devices()
-            elif self._idle_gpus() and trio.current_time() >= self._gpus_read_at + GPU_SECONDS:
+            build = await self._read_build()
+            await self._list_devices(build)
+            self._listed.set()
+            async with trio.open_nursery() as probes:
+                for device in self._devices:
+                    probes.start_soon(self._ports.measure, device, build)
+                await self._follow_memory(build)
+                probes.cancel_scope.cancel()
+
+    async def _read_build(self) -> str:
+        is_offered = LLAMA_ENGINE in self._settings.offered_engines(self._ports.card().extras)
+        return await trio.to_thread.run_sync(self._ports.build) if is_offered else ""
+
+    async def _follow_memory(self, build: str) -> None:
+        """Returns when another build is installed."""
+        while await self._read_build() == build:
+            if self._idle_gpus() and trio.current_time() >= self._gpus_read_at + GPU_SECONDS:
                 await self._read_gpus()
             if trio.current_time() >= self._ram_read_at + RAM_SECONDS:
                 await self._read_ram()
             self._announce_pools()
-            self._listed.set()
             await sleep_to_tick(LOOK_SECONDS)
 
-    async def _list_devices(self) -> None:
-        found, warning = await find_devices(self._ports.ask) if self._build else ((), None)
+    async def _list_devices(self, build: str) -> None:
+        found, warning = await find_devices(self._ports.ask) if build else ((), None)
         if warning is not None:
             log.warning("%s", warning)
         self._devices = choose_devices(found, await trio.to_thread.run_sync(self._ports.rules)) if found else ()

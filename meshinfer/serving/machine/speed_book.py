@@ -18,12 +18,13 @@ from typing import Annotated
 
 import msgspec
 
-from meshinfer.base.bounds import at_least, sized
+from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import NodeSpeed, engine_kind
-from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport, is_kind
+from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind, SpeedReport, is_kind
 
 KINDS_LIMIT = 16
 """As many kinds as a card publishes."""
@@ -37,30 +38,38 @@ FAILED_AGAIN_SECONDS = (60.0, 600.0, 3600.0)
 """Back-off after the first, the second, and every further failure in a row."""
 USUAL_KIND = "q4g64"
 """The kind of most converted models: measured if nothing suggests another, so that planners know every node's speed."""
+USUAL_GGUF_KIND = "q4_k"
 
 
 def wanted_kinds(
-    held: Iterable[ModelCard], others: Iterable[NodeCard], *, arithmetic: bool | Arithmetic
+    held: Iterable[ModelCard],
+    others: Iterable[NodeCard],
+    *,
+    arithmetic: bool | Arithmetic,
+    engine: str = DEFAULT_ENGINE,
 ) -> dict[str, LayerShape]:
-    """Kinds that this node should measure, most important first, each with the layer shape to measure it with.
+    """Kinds that this node should measure with an engine, most important first, each with the layer shape to measure it with.
 
     First the kinds of this node's models, in the shape of the largest one. Then those that other nodes have published:
     a plan compares nodes by the same kind, and a model's files may be fetched from there. A kind has the
     recurrences of all these.
     """
     wanted: dict[str, LayerShape] = {}
+    is_mlx = engine == DEFAULT_ENGINE
 
     def want(kind: str, shape: LayerShape, recurrences: Iterable[str] = ()) -> None:
-        if is_kind(kind):
-            own = engine_kind(kind, arithmetic)
+        if is_kind(kind) if is_mlx else kind in GGUF_KINDS:
+            own = engine_kind(kind, arithmetic) if is_mlx else kind
             wanted[own] = wanted.get(own, replace(shape, recurrences=())).with_recurrences(recurrences)
 
-    for card in sorted(held, key=lambda card: (-card.weight_bytes(0, card.layer_count, False), card.model_id)):
+    runnable = (card for card in held if engine in card.engine_names)
+    for card in sorted(runnable, key=lambda card: (-card.weight_bytes(0, card.layer_count, False), card.model_id)):
         shape = LayerShape.of(card)
         want(card.weight_kind, shape, shape.recurrences)
         want(card.head_kind, shape)
-    published = {(each.kind, _recurrences(each.speed)) for card in others for each in card.speeds}
-    for kind, recurrences in sorted(published) or ([] if wanted else [(USUAL_KIND, ())]):
+    sources = others if is_mlx else (device for card in others for device in card.devices)
+    published = {(each.kind, _recurrences(each.speed)) for source in sources for each in source.speeds}
+    for kind, recurrences in sorted(published) or ([] if wanted else [(USUAL_KIND if is_mlx else USUAL_GGUF_KIND, ())]):
         want(kind, LayerShape(), recurrences)
     return dict(list(wanted.items())[:KINDS_LIMIT])
 
@@ -74,6 +83,7 @@ class KeptSpeeds:
     memory_tried: bool = False
     memory_ceiling_bytes: Annotated[int, at_least(0)] = 0
     """The engine got this much memory and was refused more; 0: it was refused nothing."""
+    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +204,7 @@ class SpeedBook:
             tuple(kinds.values())[-KINDS_LIMIT:],
             present.memory_tried or memory is not None,
             memory.usable_bytes if memory and memory.stopped_by == "refused" else present.memory_ceiling_bytes,
+            report.disk_bytes_per_second or present.disk_bytes_per_second,
         )
         self.machines.pop(self.fingerprint, None)
         self.machines[self.fingerprint] = kept

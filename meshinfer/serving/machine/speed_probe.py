@@ -7,6 +7,8 @@
 The node's card is first published without speeds, so that the agent's start waits for nothing. A probe never runs next
 to a runner: each would slow the other down. So it starts only while this node holds no seat, and a runner that starts
 ends it first (`probe_gate`); it is repeated when the node is free again.
+
+MLX has one probe, and each device of llama.cpp has another, with a speed book of its own. They take turns.
 """
 
 from __future__ import annotations
@@ -18,11 +20,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import ModelId, PlacementId
+from meshinfer.base.ids import ModelId, PlacementId, digest_hex
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
 from meshinfer.models.parts import PartStore
@@ -33,7 +36,7 @@ from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.work import model_work
 from meshinfer.serving.machine.calibration import Calibration
 from meshinfer.serving.machine.speed_book import KINDS_LIMIT, SpeedBook, wanted_kinds
-from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process, machine_fingerprint
+from meshinfer.serving.machine.speed_process import MEASURING_SECONDS, ProbeQuestion, ask_process, machine_fingerprint
 from meshinfer.serving.machine.throttling import Throttling
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
@@ -43,7 +46,8 @@ from meshinfer.system.files import write_atomically
 from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, Placement
 from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -56,6 +60,8 @@ NEWS_SHARE = 0.05
 """Smallest change of a speed that is published; two runs differ by as much."""
 PROBE_BYTES = 300 * MIB
 """A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
+SHARING_DEVICES = 2
+"""So many devices of llama.cpp share the time of one probe. Further ones take as long as each of these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +91,8 @@ class ProbePorts:
     """Whether the node's card says that other programs slow down the engine."""
     own_card: Callable[[], NodeCard] | None = None
     """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
+    file_name: str = "speed.json"
+    publish_disk: Callable[[float], None] = lambda _bytes_per_second: None
 
 
 class SpeedProbe:
@@ -140,7 +148,7 @@ class SpeedProbe:
             log.warning("this machine's speed could not be measured (%s); trying again in %.0f s", why, again)
             return
         if report is None:
-            log.debug("a probe of %s was cancelled because a runner starts", ", ".join(due))
+            log.debug("a probe of %s was cancelled because a runner starts or another probe runs", ", ".join(due))
             return
         for kind in book.measured(report, trio.current_time(), due):
             self._calibration.forget(kind)
@@ -244,6 +252,7 @@ class SpeedProbe:
             if before is None or _differ(before.stream_bytes_per_second, new.speed.stream_bytes_per_second):
                 self._published[new.kind] = new.speed
         self._ports.publish_speeds(tuple(KindSpeed(new.kind, self._published[new.kind]) for new in speeds))
+        self._ports.publish_disk(book.present.disk_bytes_per_second)
 
     def _corrected(self, kind: str, measured: NodeSpeed) -> NodeSpeed:
         speed = self._calibration.applied(kind, measured).slower(self._throttling.factor)
@@ -253,7 +262,7 @@ class SpeedProbe:
 
     @property
     def _path(self) -> Path:
-        return self._ports.home / "speed.json"
+        return self._ports.home / self._ports.file_name
 
     async def _open_book(self) -> SpeedBook:
         fingerprint = await self._ports.in_thread(self._ports.fingerprint)
@@ -323,14 +332,6 @@ def node_probe(
     settings, card, update_card = this_node.settings, this_node.own_card, this_node.update_card
     arithmetic = card().arithmetic
 
-    def held() -> list[ModelCard]:
-        of_parts = [part.info.card for part in parts.all()] if parts else []
-        return [found for model in store.held() if (found := _card_of(store, None, model.model_id))] + of_parts
-
-    async def wanted() -> Mapping[str, LayerShape]:
-        others = [other for other in this_node.mesh.topology().nodes if other.node_id != this_node.node_id]
-        return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=arithmetic)
-
     # A GPU reports its limit, which changes: with other programs on CUDA, with iogpu.wired_limit_mb on a Mac.
     is_gpu = arithmetic is Arithmetic.AS_STORED
 
@@ -343,27 +344,15 @@ def node_probe(
         if not settings.memory_limit_bytes:
             update_card(memory_usable_bytes=min(usable_bytes, card().memory_usable_bytes))
 
-    def running() -> Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]:
-        placements = {placement.placement_id: placement for placement in card().placements}
-        held = {SeatKey(seat.instance_id, seat.epoch, seat.seat_index): seat.placement_id for seat in card().seats}
-        found: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
-        for key, heartbeat in seats.runners.heartbeats().items():
-            if (placement := placements.get(held.get(key, PlacementId("")))) is not None:
-                model = _card_of(store, parts, placement.model_id)
-                found[key] = heartbeat, placement, model and with_kv_format(model, placement.kv_format)
-        return found
-
     return SpeedProbe(
         ProbePorts(
             home=settings.home,
-            wanted=wanted,
-            at_work=lambda: (
-                bool(card().memory_promised_bytes or seats.runners.pids()) or available_bytes() < PROBE_BYTES
-            ),
+            wanted=partial(_wanted, this_node, store, parts, DEFAULT_ENGINE),
+            at_work=partial(_is_at_work, this_node, seats),
             memory_to_try=memory_to_try,
             publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
             publish_memory=(lambda _: None) if is_gpu else limit_memory or publish_memory,
-            running=running,
+            running=partial(_running, this_node, seats, store, parts, ""),
             fingerprint=partial(machine_fingerprint, card().accelerator, kernels),
             ask=ask_process,
             arithmetic=arithmetic,
@@ -372,6 +361,97 @@ def node_probe(
         ),
         seats.runners.probe_gate,
     )
+
+
+def device_probe(
+    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device: Device, build: str
+) -> SpeedProbe:
+    """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
+    card = this_node.own_card
+
+    def publish(speeds: tuple[KindSpeed, ...]) -> None:
+        listed = card().devices
+        devices = tuple(replace(each, speeds=speeds) if each.device_id == device.device_id else each for each in listed)
+        if devices != listed:
+            this_node.announce(devices=devices)
+
+    def publish_disk(bytes_per_second: float) -> None:
+        if device.is_cpu and bytes_per_second != card().disk_bytes_per_second:
+            this_node.announce(disk_bytes_per_second=bytes_per_second)
+
+    async def ask(question: ProbeQuestion) -> SpeedReport:
+        seconds = MEASURING_SECONDS / min(max(1, len(card().devices)), SHARING_DEVICES)
+        disk = None
+        if device.is_cpu and not card().disk_bytes_per_second:
+            disk = store.root if await trio.Path(store.root).is_dir() else this_node.settings.home
+        return await ask_process(replace(question, device_id=device.device_id, seconds=seconds, disk=disk))
+
+    return SpeedProbe(
+        ProbePorts(
+            home=this_node.settings.home,
+            wanted=partial(_wanted, this_node, store, parts, LLAMA_ENGINE),
+            at_work=partial(_is_at_work, this_node, seats),
+            memory_to_try=lambda: 0,
+            publish_speeds=publish,
+            publish_memory=lambda _: None,
+            running=partial(_running, this_node, seats, store, parts, device.device_id),
+            fingerprint=partial(machine_fingerprint, f"{device.name} {digest_hex(build.encode())}"),
+            ask=ask,
+            arithmetic=Arithmetic.FLOAT32_OVER_STORED,
+            is_slowed=lambda: device.is_cpu and card().slowdown > 1,
+            file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
+            publish_disk=publish_disk,
+        ),
+        seats.runners.probe_gate,
+    )
+
+
+async def _wanted(
+    this_node: ThisNode, store: ModelStore, parts: PartStore | None, engine: str
+) -> Mapping[str, LayerShape]:
+    def held() -> list[ModelCard]:
+        of_parts = [part.info.card for part in parts.all()] if parts else []
+        return [found for model in store.held() if (found := _card_of(store, None, model.model_id))] + of_parts
+
+    own = this_node.own_card()
+    if engine not in own.engines:
+        return {}
+    others = [other for other in this_node.mesh.topology().nodes if other.node_id != this_node.node_id]
+    return wanted_kinds(await trio.to_thread.run_sync(held), others, arithmetic=own.arithmetic, engine=engine)
+
+
+def _is_at_work(this_node: ThisNode, seats: SeatService) -> bool:
+    return bool(this_node.own_card().memory_promised_bytes or seats.runners.pids()) or available_bytes() < PROBE_BYTES
+
+
+def _running(
+    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device_id: str
+) -> Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]:
+    """The runners whose steps tell the speed of one device of llama.cpp, or of MLX if `device_id` is empty."""
+    card = this_node.own_card()
+    placements = {placement.placement_id: placement for placement in card.placements}
+    held = {SeatKey(seat.instance_id, seat.epoch, seat.seat_index): seat.placement_id for seat in card.seats}
+    found: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
+    for key, heartbeat in seats.runners.heartbeats().items():
+        placement = placements.get(held.get(key, PlacementId("")))
+        if placement is not None and only_device(placement, key.seat_index) == device_id:
+            model = _card_of(store, parts, placement.model_id)
+            found[key] = heartbeat, placement, model and with_kv_format(model, placement.kv_format)
+    return found
+
+
+def only_device(placement: Placement, seat_index: int) -> str | None:
+    """The device of llama.cpp that alone determines a seat's speed. Empty for MLX; None if several do, or the disk."""
+    seat = placement.seats[seat_index]
+    if placement.engine_of(seat) != LLAMA_ENGINE:
+        return ""
+    match seat.offload:
+        case Offload((), _, 0):
+            return CPU_DEVICE
+        case Offload((gpu,), 0, 0) if gpu.layers == seat.layers:
+            return gpu.device_id
+        case _:
+            return None
 
 
 def _card_of(store: ModelStore, parts: PartStore | None, model_id: ModelId) -> ModelCard | None:

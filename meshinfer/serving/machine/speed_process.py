@@ -20,6 +20,7 @@ from meshinfer.system.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.power import battery
 from meshinfer.system.processes import ChildOutput, last_line, reported_error
 from meshinfer.topology.card import CUDA_COMPILE_SECONDS
+from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 MEASURING_SECONDS = 5.0
@@ -46,6 +47,11 @@ class ProbeQuestion:
     kinds: tuple[tuple[str, LayerShape], ...]
     memory_bytes: int
     """Memory to try to allocate; 0: no trial."""
+    device_id: str = ""
+    """A device of llama.cpp. Empty: MLX is measured."""
+    seconds: float = MEASURING_SECONDS
+    disk: Path | None = None
+    """A directory whose disk is measured too."""
 
 
 def machine_fingerprint(accelerator: str, kernels: str = "") -> str:
@@ -81,15 +87,18 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     """Run a probe in a process of its own; the process is killed on cancellation.
 
     Raises:
-        DeadlineExceeded: no result within `ANSWER_SECONDS`, plus on CUDA the time to compile kernels.
+        DeadlineExceeded: no result within `ANSWER_SECONDS`, plus on CUDA and llama.cpp's GPUs the time to compile kernels.
         MeshinferError: the probe failed; the text has its error.
     """
-    arguments = ["speed", "--seconds", str(MEASURING_SECONDS)]
+    arguments = ["speed", "--seconds", str(question.seconds)]
     arguments += ["--kinds", ",".join(kind for kind, _ in question.kinds)]
     arguments += ["--shapes", ",".join(str(shape) for _, shape in question.kinds)]
     arguments += ["--memory-bytes", str(question.memory_bytes)]
+    arguments += ["--device", question.device_id] if question.device_id else []
+    arguments += ["--disk", str(question.disk)] if question.disk else []
     is_cuda = os.environ.get(DEVICE_VARIABLE, "") not in {"", CPU}
-    seconds = ANSWER_SECONDS + (CUDA_COMPILE_SECONDS * len(question.kinds) if is_cuda else 0.0)
+    compiles = question.device_id != CPU_DEVICE if question.device_id else is_cuda
+    seconds = ANSWER_SECONDS + (CUDA_COMPILE_SECONDS * len(question.kinds) if compiles else 0.0)
     try:
         done = await run_engine(arguments, seconds)
     except OSError as error:

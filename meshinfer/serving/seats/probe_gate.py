@@ -36,9 +36,8 @@ class ProbeGate:
             self._starting -= 1
 
     async def probe(self, probe: Callable[[], Awaitable[T]]) -> T | None:
-        """Return the result of `probe`, or None if a runner had to start before it was done."""
-        assert self._probing is None, "two probes at once"
-        if self._starting:
+        """Return the result of `probe`, or None if a runner had to start before it was done, or another probe runs."""
+        if self._starting or self._probing is not None:
             return None
         self._idle = trio.Event()
         try:

@@ -28,6 +28,7 @@ from meshinfer.serving.seats.runner_progress import LOOK_SECONDS
 from meshinfer.serving.seats.runners import SeatRunners
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import SeatReport
+from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import (
     COMMIT,
@@ -138,9 +139,11 @@ class SeatService:
         own = self._this_node.own_card()
         self._ledger.limit_promises(own.memory_usable_bytes, {each.pool: each.usable_bytes for each in own.pools})
         try:
-            need = await self._need_bytes(lease)
+            needs = await self._needs(lease)
             known = planner if planner in self._this_node.mesh.topology().by_id else None
-            lapses = self._ledger.lease(key, lease.placement, need, trio.current_time(), lease.begun_epoch, known)
+            lapses = self._ledger.lease(
+                key, lease.placement, needs[MAIN_POOL], trio.current_time(), lease.begun_epoch, known, needs
+            )
         except DeletedMeanwhile as error:
             epoch, is_automatic = error.deletion.epoch, error.deletion.is_automatic
             return LeaseAnswer(False, newest_epoch=epoch, why=str(error), is_deleted=True, is_automatic=is_automatic)
@@ -151,8 +154,8 @@ class SeatService:
         self._changed()
         return LeaseAnswer(granted=True, lapses_in_seconds=lapses)
 
-    async def _need_bytes(self, lease: Lease) -> int:
-        """The memory that the seat takes on this node, by its own card and its own copy of the model card."""
+    async def _needs(self, lease: Lease) -> dict[str, int]:
+        """The memory that the seat takes in each pool of this node, by its own card and its own copy of the model card."""
         placement = lease.placement
         placement.validate()
         if lease.seat_index >= len(placement.seats):
@@ -168,7 +171,7 @@ class SeatService:
         seat = placement.seats[lease.seat_index]
         drafts = seat.end == placement.layer_count if placement.mtp else seat.start == 0
         card = await self._this_node.with_draft(info.card, placement.draft) if drafts else info.card
-        return seat_memory(card, placement, lease.seat_index, self._this_node.own_card(), chunk).need_bytes
+        return seat_memory(card, placement, lease.seat_index, self._this_node.own_card(), chunk).needs
 
     async def commit(self, ref: SeatRef) -> Done:
         """Start loading what was leased. Raises Refused if there is no lease."""

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choos
 from meshinfer.serving.machine.devices import GPU_SECONDS, DevicePorts, NodeDevices
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
 from meshinfer.testing.cards import node_card
-from meshinfer.topology.devices import MemoryPool
+from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.found_devices import FoundDevice
 
@@ -66,6 +66,7 @@ class Machine:
     gpu_error: str = ""
     cpu_error: str = ""
     rules: DeviceRules = DeviceRules()  # noqa: RUF009 - frozen
+    measured: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
     card = replace(node_card("laptop", 8 * GIB), extras=("llama",), engines=("mlx", "llama"))
 
     def announce(self, **changes: Any) -> None:
@@ -76,12 +77,17 @@ class Machine:
             raise MeshinferError(error)
         return (CPU,) if only_cpu else self.found
 
+    async def measure(self, device: Device, build: str) -> None:
+        self.measured.append((device.device_id, build))
+        await trio.sleep_forever()
+
     @asynccontextmanager
     async def running(self, **settings: Any) -> AsyncGenerator[NodeDevices]:
         ports = DevicePorts(
             lambda: self.card,
             self.announce,
             lambda: self.rules,
+            self.measure,
             self.ask,
             lambda: self.build,
             lambda: (32 * GIB, 20 * GIB),
@@ -115,6 +121,7 @@ async def test_the_card_follows_installations(autojump_clock: MockClock) -> None
         machine.found, machine.build = (RADEON, CPU), "Vulkan"
         await trio.sleep(5)
         assert machine.card.pools == (MemoryPool("Vulkan0", 16 * GIB, 9 * GIB),)
+        assert sorted(machine.measured) == [("CPU", "CPU"), ("CPU", "Vulkan"), ("Vulkan0", "Vulkan")]
         machine.announce(extras=())
         await trio.sleep(5)
         assert (machine.card.engines, machine.card.devices, machine.card.pools) == (("mlx",), (), ())

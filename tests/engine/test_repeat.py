@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.engine.mlx.repeat import LEAST_RUNS, MOST_RUNS, MOST_TRIES, STEADY_SPREAD, Times, repeat
+from meshinfer.engine.repeat import LEAST_RUNS, MOST_RUNS, MOST_TRIES, STEADY_SPREAD, Times, repeat
 
 durations = st.lists(st.integers(1, 10_000).map(float), min_size=1, max_size=40)
 """Whole seconds, so that their sums are exact."""

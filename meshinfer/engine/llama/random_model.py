@@ -1,0 +1,240 @@
+"""Small GGUF models with random weights, for the speed probe (`engine.llama.speed`). They have no tokenizer, and 256 tokens."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import prod
+from pathlib import Path
+
+import numpy as np
+
+from meshinfer.models.formats.gguf import GGML_TYPES, GgufValueType
+from meshinfer.wire.speed_probe import LayerShape
+
+VOCABULARY = 256
+F32, F16, BF16, Q8_0, MXFP4 = 0, 1, 30, 8, 39
+"""Of `GGML_TYPES`."""
+NARROW_WIDTH = 64
+_ALIGNMENT = 32
+_PATTERN_BLOCKS = 4099
+"""A tensor repeats this many random blocks."""
+_SMALL = 1e-3
+"""The value of norms and other vectors. It keeps the activations finite, although the weights' mean is not zero."""
+
+Tensors = Mapping[str, tuple[int, ...]]
+"""Shapes by name, the slowest dimension first."""
+
+
+@dataclass(frozen=True, slots=True)
+class RandomModel:
+    """A model of equal layers."""
+
+    architecture: str
+    hidden: int
+    layers: int
+    keys: Mapping[str, int | list[int]]
+    matrices: Tensors
+    """Those of each layer, without `blk.N.` and `.weight`."""
+    vectors: Tensors = field(default_factory=dict[str, tuple[int, ...]])
+    """Each layer's other tensors, in float32."""
+    type: int = Q8_0
+    state_elements: int = 0
+    """Of a recurrent layer."""
+    attention: RandomModel | None = None
+    """One further layer at the end, without which llama.cpp does not run a hybrid model."""
+
+    @property
+    def layer_weights(self) -> int:
+        return sum(map(prod, self.matrices.values()))
+
+    @property
+    def layer_bytes(self) -> int:
+        _, weights, size = GGML_TYPES[self.type]
+        return self.layer_weights // weights * size
+
+    def write(self, path: Path) -> None:
+        final_norm = "token_embd_norm" if self.architecture == "lfm2" else "output_norm"
+        tensors = {
+            "token_embd.weight": (Q8_0, (VOCABULARY, self.hidden)),
+            f"{final_norm}.weight": (F32, (self.hidden,)),
+        }
+        layers = [self] * self.layers + ([self.attention] if self.attention else [])
+        for index, layer in enumerate(layers):
+            tensors |= {f"blk.{index}.{name}.weight": (self.type, shape) for name, shape in layer.matrices.items()}
+            vectors = {"attn_norm.weight": (self.hidden,), **layer.vectors}
+            tensors |= {f"blk.{index}.{name}": (F32, shape) for name, shape in vectors.items()}
+        keys = {
+            "block_count": len(layers),
+            "context_length": 2**15,
+            "embedding_length": self.hidden,
+            "vocab_size": VOCABULARY,
+            "attention.layer_norm_rms_epsilon": 1e-5,
+            **self.keys,
+        }
+        metadata = {f"{self.architecture}.{key}": value for key, value in keys.items()}
+        _write(path, {"general.architecture": self.architecture, "tokenizer.ggml.model": "none", **metadata}, tensors)
+
+
+def transformer(shape: LayerShape, layers: int, type_: int, hidden: int = 0) -> RandomModel:
+    """Layers of a Llama. With `hidden`, they have that width, and only their attention has the given shape."""
+    hidden, inner = (hidden, hidden) if hidden else (shape.hidden, shape.intermediate)
+    keys = {
+        "feed_forward_length": inner,
+        "attention.head_count": shape.heads,
+        "attention.head_count_kv": shape.kv_heads,
+        "attention.key_length": shape.head_width,
+        "attention.value_length": shape.head_width,
+        "rope.dimension_count": shape.head_width,
+    }
+    matrices = _attention(hidden, shape.hidden, shape.kv_heads * shape.head_width) | _mlp(hidden, inner)
+    return RandomModel("llama", hidden, layers, keys, matrices, {"ffn_norm.weight": (hidden,)}, type_)
+
+
+def _attention(hidden: int, queries: int, keys: int) -> dict[str, tuple[int, ...]]:
+    return {"attn_q": (queries, hidden), "attn_k": (keys, hidden), "attn_v": (keys, hidden), "attn_output": (hidden, queries)}  # fmt: skip
+
+
+def _mlp(hidden: int, inner: int) -> dict[str, tuple[int, ...]]:
+    return {"ffn_gate": (inner, hidden), "ffn_up": (inner, hidden), "ffn_down": (hidden, inner)}
+
+
+def recurrent(name: str, layers: int, *, is_narrow: bool) -> RandomModel:
+    """Layers with one of `RECURRENCES`, and as few weights as possible. Their states have a usual size, or are narrow."""
+    build = {"delta": _delta_rule, "ssm": _mamba2, "conv": _convolution, "scan": _mamba}[name]
+    return build(layers, is_narrow)
+
+
+def _ssm_keys(inner: int, state: int, rank: int, groups: int) -> dict[str, int]:
+    sizes = {"conv_kernel": 4, "inner_size": inner, "state_size": state, "time_step_rank": rank, "group_count": groups}
+    return {f"ssm.{key}": size for key, size in sizes.items()}
+
+
+def _narrow_attention(hidden: int, norm: str, *, is_gated: bool = False) -> RandomModel:
+    matrices = _attention(hidden, hidden, NARROW_WIDTH) | _mlp(hidden, NARROW_WIDTH)
+    matrices["attn_q"] = ((1 + is_gated) * hidden, hidden)
+    vectors = {
+        f"{norm}.weight": (hidden,),
+        "attn_q_norm.weight": (NARROW_WIDTH,),
+        "attn_k_norm.weight": (NARROW_WIDTH,),
+    }
+    return RandomModel("", hidden, 1, {}, matrices, vectors)
+
+
+def _delta_rule(layers: int, is_narrow: bool) -> RandomModel:
+    hidden, (heads, width) = NARROW_WIDTH, (2, 32) if is_narrow else (32, 128)
+    inner, channels = heads * width, 2 * heads * width
+    keys = {
+        **_ssm_keys(inner, width, heads, heads // 2),
+        "feed_forward_length": hidden,
+        "attention.head_count": 1,
+        "attention.head_count_kv": 1,
+        "rope.dimension_sections": [11, 11, 10, 0],
+        "full_attention_interval": layers + 1,
+    }
+    matrices = {
+        "attn_qkv": (channels, hidden), "attn_gate": (inner, hidden), "ssm_out": (hidden, inner),
+        "ssm_alpha": (heads, hidden), "ssm_beta": (heads, hidden), **_mlp(hidden, hidden),
+    }  # fmt: skip
+    vectors = {
+        "post_attention_norm.weight": (hidden,), "ssm_conv1d.weight": (channels, 4),
+        "ssm_a": (heads,), "ssm_dt.bias": (heads,), "ssm_norm.weight": (width,),
+    }  # fmt: skip
+    last = _narrow_attention(hidden, "post_attention_norm", is_gated=True)
+    state = inner * width + 3 * channels
+    return RandomModel("qwen35", hidden, layers, keys, matrices, vectors, state_elements=state, attention=last)
+
+
+def _mamba2(layers: int, is_narrow: bool) -> RandomModel:
+    hidden, (heads, state, groups) = NARROW_WIDTH, (2, 32, 1) if is_narrow else (64, 128, 4)
+    inner = 64 * heads
+    channels = inner + 2 * groups * state
+    matrices = {"ssm_in": (inner + channels + heads, hidden), "ssm_out": (hidden, inner)}
+    vectors = {
+        "ssm_conv1d.weight": (channels, 4), "ssm_conv1d.bias": (channels,), "ssm_dt.bias": (heads,),
+        "ssm_a": (heads, 1), "ssm_d": (heads, 1), "ssm_norm.weight": (groups, inner // groups),
+    }  # fmt: skip
+    keys = _ssm_keys(inner, state, heads, groups)
+    return RandomModel("mamba2", hidden, layers, keys, matrices, vectors, state_elements=inner * state + 3 * channels)
+
+
+def _mamba(layers: int, is_narrow: bool) -> RandomModel:
+    hidden, state, rank = NARROW_WIDTH if is_narrow else 512, 16, 32
+    inner = 2 * hidden
+    matrices = {
+        "ssm_in": (2 * inner, hidden), "ssm_x": (rank + 2 * state, inner), "ssm_dt": (inner, rank), "ssm_out": (hidden, inner),
+    }  # fmt: skip
+    vectors = {
+        "ssm_conv1d.weight": (inner, 4), "ssm_conv1d.bias": (inner,), "ssm_dt.bias": (inner,),
+        "ssm_a": (inner, state), "ssm_d": (inner,),
+    }  # fmt: skip
+    keys = _ssm_keys(inner, state, rank, 0)
+    return RandomModel("mamba", hidden, layers, keys, matrices, vectors, state_elements=inner * (state + 3))
+
+
+def _convolution(layers: int, is_narrow: bool) -> RandomModel:
+    hidden = NARROW_WIDTH if is_narrow else 512
+    keys = {
+        "shortconv.l_cache": 3,
+        "feed_forward_length": NARROW_WIDTH,
+        "attention.head_count": hidden // NARROW_WIDTH,
+        "attention.head_count_kv": [0] * layers + [1],
+    }
+    matrices = {"shortconv.in_proj": (3 * hidden, hidden), "shortconv.out_proj": (hidden, hidden)}
+    matrices |= _mlp(hidden, NARROW_WIDTH)
+    vectors = {"ffn_norm.weight": (hidden,), "shortconv.conv.weight": (hidden, 3)}
+    last = _narrow_attention(hidden, "ffn_norm")
+    return RandomModel("lfm2", hidden, layers, keys, matrices, vectors, state_elements=2 * hidden, attention=last)
+
+
+def _pattern(type_: int) -> bytes:
+    """Random blocks that are valid in any format: two bytes from 0x10 to 0x1F are a small, normal float16, wherever a scale is.
+
+    Quantising real numbers would take seconds for the IQ formats, and the speed does not depend on the values.
+    """
+    rng = np.random.default_rng(0)
+    if type_ in (F32, F16, BF16):
+        floats = rng.normal(0, 0.02, _PATTERN_BLOCKS).astype(np.float16 if type_ == F16 else np.float32)
+        return (floats.view(np.uint16)[1::2] if type_ == BF16 else floats).tobytes()
+    blocks = rng.integers(0x10, 0x20, (_PATTERN_BLOCKS, GGML_TYPES[type_][2]), np.uint8)
+    if type_ == MXFP4:
+        blocks[:, 0] = 120  # an exponent of 8 bits
+    return blocks.tobytes()
+
+
+def _encoded(value: str | float | list[int]) -> bytes:
+    """A value of the metadata, after its type."""
+    if isinstance(value, str):
+        return struct.pack("<I", GgufValueType.STRING) + _text(value)
+    if isinstance(value, list):
+        return struct.pack(f"<IIQ{len(value)}i", GgufValueType.ARRAY, GgufValueType.INT32, len(value), *value)
+    is_whole = isinstance(value, int)
+    return struct.pack("<II" if is_whole else "<If", GgufValueType.UINT32 if is_whole else GgufValueType.FLOAT32, value)
+
+
+def _text(text: str) -> bytes:
+    return struct.pack("<Q", len(text.encode())) + text.encode()
+
+
+def _write(
+    path: Path, metadata: Mapping[str, str | float | list[int]], tensors: Mapping[str, tuple[int, tuple[int, ...]]]
+) -> None:
+    header = [b"GGUF", struct.pack("<IQQ", 3, len(tensors), len(metadata))]
+    header += [_text(key) + _encoded(value) for key, value in metadata.items()]
+    sizes: list[int] = []
+    for name, (type_, shape) in tensors.items():
+        header.append(_text(name) + struct.pack(f"<I{len(shape)}QIQ", len(shape), *shape[::-1], type_, sum(sizes)))
+        _, weights, block_bytes = GGML_TYPES[type_]
+        size = prod(shape) // weights * block_bytes
+        sizes.append(size + -size % _ALIGNMENT)
+    patterns = {type_: _pattern(type_) for type_ in {type_ for type_, _ in tensors.values()}}
+    with path.open("wb") as file:
+        file.write(b"".join(header))
+        file.write(bytes(-file.tell() % _ALIGNMENT))
+        for (name, (type_, shape)), size in zip(tensors.items(), sizes, strict=True):
+            is_vector = type_ == F32 and (len(shape) == 1 or "ssm_" in name or "conv." in name)
+            value = -1.0 if name.endswith("ssm_a") else _SMALL  # a state must decay
+            pattern = struct.pack("<f", value) * (size // 4) if is_vector else patterns[type_]
+            for start in range(0, size, len(pattern)):
+                file.write(pattern[: size - start])

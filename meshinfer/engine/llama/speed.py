@@ -1,0 +1,281 @@
+"""Measures how fast llama.cpp runs layers on one device: the fields of `NodeSpeed`, for each format of weights.
+
+The runs are those of MLX's probe (`engine.mlx.speed`), so the planner can compare the engines. Random models are loaded and run as in
+a seat. Overheads, attention and recurrences do not depend on the weights' format, and are measured once.
+
+| measured | gives |
+|---|---|
+| decode steps of narrow layers, few and many | overhead per step and per layer |
+| a decode step over more weights than any cache holds, for one session and for several | stream rate, row rate |
+| a short and a long prefill chunk | FLOP/s, pass rate |
+| a chunk and a decode step after a long context | FLOP/s of attention, cache rate |
+| steps and chunks of recurrent layers, with narrow and with usual states | `RecurrenceSpeed` |
+"""
+
+from __future__ import annotations
+
+import ctypes
+import tempfile
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from meshinfer.base.errors import BadInput
+from meshinfer.base.units import MIB
+from meshinfer.engine.cpu_sampling import sample_rows
+from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
+from meshinfer.engine.llama.library import failure, lc
+from meshinfer.engine.llama.random_model import BF16, F16, F32, NARROW_WIDTH, Q8_0, RandomModel, recurrent, transformer
+from meshinfer.engine.repeat import Times, repeat
+from meshinfer.models.formats.gguf import GGML_TYPES, kind_of, stored_gguf_names
+from meshinfer.planning.cost import many_rows_seconds
+from meshinfer.system.cpu import thread_count, waited_seconds
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import DeviceLayers, Offload
+from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
+from meshinfer.wire.records import Sampling
+from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
+
+WORKING_SET_BYTES, GPU_WORKING_SET_BYTES = 64 * MIB, 256 * MIB
+"""Weights that a decode step reads: more than the device's caches hold. Raising them makes each run and its temporary file larger."""
+MOST_LAYERS = 64
+CHUNK_TOKENS, SHORT_CHUNK_TOKENS = 256, 32
+BATCH_ROWS = 4
+"""Sessions of the step that gives the row rate. llama.cpp's repacked weights take four rows at once."""
+CONTEXT_TOKENS = 4096
+ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)
+LARGEST_HIDDEN, LARGEST_GPU_HIDDEN = 2048, 4096
+"""Wider layers are scaled down to this. They are as fast per byte, and would take too long."""
+RECURRENCE_SHARE = 0.3
+"""Each recurrence lengthens a probe by at most this share."""
+RUNNER_SECONDS = 1e-3
+"""A runner's own work for a step: frames, checks, waking threads. MLX's probe adds as much."""
+_NOISE_SHARE = 0.05
+"""An addition of less than this share to a run's time is taken for noise."""
+_LEAST_SHARE_LEFT = 0.1
+"""Lower bound for what remains of a time after overheads are subtracted."""
+_NARROW = LayerShape(NARROW_WIDTH, NARROW_WIDTH, heads=1, kv_heads=1)
+_TYPES = {kind_of(number): number for number in GGML_TYPES} | {"float32": F32, "float16": F16, "bfloat16": BF16}
+_BLOCK = 256
+"""Rows are a multiple of the longest block."""
+
+
+def measure(
+    kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int = 0, device_id: str = CPU_DEVICE
+) -> tuple[tuple[MeasuredKind, ...], None]:
+    """Measure each kind of weights on a device, in about `seconds` in all. Every run happens at least once.
+
+    There is no memory trial: MLX's holds for the RAM, and a GPU reports its memory.
+
+    Raises:
+        BadInput: unknown kind.
+    """
+    del memory_bytes
+    if unknown := [kind for kind, _ in kinds if kind not in GGUF_KINDS]:
+        raise BadInput(f"{unknown[0][:32]!r} is no kind of GGUF weights", expected="q4_k, iq2_xxs, float16, …")
+    if not kinds:
+        return (), None
+    probe, end = _Probe(device_id), time.monotonic() + seconds
+    common = probe.common(probe.fitted(kinds[0][1]), 0.3 * seconds)
+    measured: list[MeasuredKind] = []
+    for index, (kind, shape) in enumerate(kinds):
+        measured.append(
+            probe.weights(kind, probe.fitted(shape), common, (end - time.monotonic()) / (len(kinds) - index))
+        )
+    names = sorted({name for _, shape in kinds for name in shape.recurrences})
+    # Their small matrices are in Q8_0, which takes about as long as any other format.
+    found = {name: probe.recurrence(name, measured[0].speed, RECURRENCE_SHARE * seconds) for name in names}
+    return tuple(
+        replace(
+            each,
+            speed=replace(
+                each.speed,
+                step_overhead_seconds=each.speed.step_overhead_seconds + RUNNER_SECONDS,
+                recurrences=tuple(found[name] for name in shape.recurrences),
+            ),
+        )
+        for each, (_, shape) in zip(measured, kinds, strict=True)
+    ), None
+
+
+class _Steps:
+    """A context of a random model. Each step starts from the same KV cache."""
+
+    def __init__(self, layers: LayerRange, cells: int, callback: Any = None) -> None:
+        parameters = lc.llama_context_default_params()
+        parameters.n_ctx, parameters.n_seq_max, parameters.n_ubatch = cells, BATCH_ROWS, CHUNK_TOKENS
+        parameters.n_threads = parameters.n_threads_batch = thread_count()
+        parameters.kv_unified = True
+        if callback is not None:
+            parameters.cb_eval = callback
+        self.layers, self.context = layers, RangeContext(layers, parameters)
+        self._memory = lc.llama_get_memory(self.context.context)
+        self._length = 0
+
+    def close(self) -> None:
+        self.context.close()
+
+    def run(self, tokens: int = 1, rows: int = 1) -> None:
+        """All tokens get logits, or the last layer would skip them."""
+        self.append(tokens, rows)
+        for row in range(rows):
+            lc.llama_memory_seq_rm(self._memory, row, self._length, -1)
+
+    def append(self, tokens: int, rows: int) -> None:
+        self.context.run(range(rows), [self._length] * rows, np.ones((rows, tokens), np.int32), logits="all")
+
+    def fill(self) -> None:
+        """Give the sequence `CONTEXT_TOKENS` tokens, from a context that stops each graph at its first node, which saves seconds."""
+        stop = lc.ggml_backend_sched_eval_callback(_stops_graph)
+        with closing(_Steps(self.layers, lc.llama_n_ctx(self.context.context), stop)) as other:
+            other.append(CONTEXT_TOKENS, 1)
+            state = (ctypes.c_uint8 * lc.llama_state_seq_get_size(other.context.context, 0))()
+            lc.llama_state_seq_get_data(other.context.context, state, len(state), 0)
+        if not lc.llama_state_seq_set_data(self.context.context, state, len(state), 0):
+            raise failure("llama.cpp cannot restore a KV cache")
+        self._length = CONTEXT_TOKENS
+
+
+def _stops_graph(_node: int, is_question: bool, _user_data: object) -> bool:
+    """Asks to see each node, and then declines to go on."""
+    return is_question
+
+
+class _Probe:
+    """Measures one device."""
+
+    def __init__(self, device_id: str) -> None:
+        self._device_id, self._is_cpu = device_id, device_id == CPU_DEVICE
+        helpers = thread_count() - 1 if self._is_cpu else 0
+        # The CPU time of a single thread does not depend on other programs.
+        self._timer = time.process_time if self._is_cpu and not helpers else time.perf_counter
+        self._waited: Callable[[], float] = lambda: waited_seconds() / helpers if helpers else 0.0
+
+    def fitted(self, shape: LayerShape) -> LayerShape:
+        """The nearest shape that every format can have, and that is not too large."""
+        scale = min(1.0, (LARGEST_HIDDEN if self._is_cpu else LARGEST_GPU_HIDDEN) / shape.hidden)
+        hidden, inner = (max(1, round(scale * size / _BLOCK)) * _BLOCK for size in (shape.hidden, shape.intermediate))
+        heads = hidden // (128 if shape.head_width > 96 else 64)
+        wanted = max(1, heads * shape.kv_heads // shape.heads)
+        kv_heads = max(count for count in range(1, wanted + 1) if heads % count == 0)
+        return replace(shape, hidden=hidden, intermediate=min(inner, 4 * hidden), heads=heads, kv_heads=kv_heads)
+
+    def common(self, shape: LayerShape, seconds: float) -> NodeSpeed:
+        """A speed with the fields that do not depend on the weights. The rates for weights are placeholders."""
+        times: list[float] = []
+        for layers in NARROW_LAYERS:
+            with self._loaded(transformer(_NARROW, layers, Q8_0)) as steps:
+                times.append(self._repeat(steps.run, 0.1 * seconds).median)
+        layer = max(0.0, times[1] - times[0]) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
+        step = max(0.0, times[0] - NARROW_LAYERS[0] * layer)
+        attention, cache = self._attention(shape, 0.7 * seconds)
+        return NodeSpeed(1.0, 1.0, step, 0.0, layer, cache, attention_flops_per_second=attention)
+
+    def _attention(self, shape: LayerShape, seconds: float) -> tuple[float, float]:
+        """FLOP/s, and the rate at which a decode step reads the KV cache. 0: too little to measure."""
+        tokens = 2 * SHORT_CHUNK_TOKENS if self._is_cpu else CHUNK_TOKENS  # fewer would take a kernel for decoding
+        model = transformer(shape, ATTENTION_LAYERS, Q8_0, hidden=NARROW_WIDTH)
+        with self._loaded(model, CONTEXT_TOKENS + CHUNK_TOKENS) as steps:
+            chunk, step = (self._repeat(partial(steps.run, count), 0.1 * seconds).median for count in (tokens, 1))
+            steps.fill()
+            more_chunk = self._repeat(partial(steps.run, tokens), 0.45 * seconds).median - chunk
+            more_step = self._repeat(steps.run, 0.25 * seconds).median - step
+        flops = ATTENTION_LAYERS * CONTEXT_TOKENS * 4 * shape.hidden
+        attention = tokens * flops / more_chunk if more_chunk > _NOISE_SHARE * chunk else 0.0
+        if more_step <= _NOISE_SHARE * step:
+            return attention, 0.0
+        reading = max(more_step - (flops / attention if attention else 0.0), _LEAST_SHARE_LEFT * more_step)
+        return attention, ATTENTION_LAYERS * CONTEXT_TOKENS * 4 * shape.kv_heads * shape.head_width / reading
+
+    def weights(self, kind: str, shape: LayerShape, common: NodeSpeed, seconds: float) -> MeasuredKind:
+        end = time.monotonic() + seconds
+        one = transformer(shape, 1, _TYPES[kind])
+        flops, unpacking = self._prefill(one, shape, common, 0.4 * seconds)
+        sampling = self._sampling(shape.vocabulary, 0.03 * seconds)
+        layers = min(MOST_LAYERS, -(-(WORKING_SET_BYTES if self._is_cpu else GPU_WORKING_SET_BYTES) // one.layer_bytes))
+        with self._loaded(replace(one, layers=layers)) as steps:
+            alone = self._repeat(steps.run, 0.6 * (end - time.monotonic()))
+            more = self._repeat(partial(steps.run, rows=BATCH_ROWS), end - time.monotonic()).median - alone.median
+        read = layers * one.layer_bytes
+        speed = replace(
+            common,
+            stream_bytes_per_second=read / _less_overheads(alone.median, common, layers),
+            flops_per_second=flops,
+            sampling_seconds=sampling,
+            row_bytes_per_second=(BATCH_ROWS - 1) * read / more if more > _NOISE_SHARE * alone.median else 0.0,
+            pass_bytes_per_second=unpacking,
+            attention_flops_per_second=common.attention_flops_per_second or flops,
+        )
+        return MeasuredKind(kind, speed, alone.spread, alone.count)
+
+    def _prefill(self, model: RandomModel, shape: LayerShape, common: NodeSpeed, seconds: float) -> tuple[float, float]:
+        """FLOP/s, and the pass rate. On a slow device the long chunk is shortened to fit the time."""
+        short = SHORT_CHUNK_TOKENS
+        with self._loaded(model) as steps:
+            few = _less_overheads(self._repeat(partial(steps.run, short), 0.3 * seconds).median, common, 1)
+            long = 2 * short
+            while long < CHUNK_TOKENS and 3 * few * 2 * long / short <= 0.7 * seconds:
+                long *= 2
+            many = _less_overheads(self._repeat(partial(steps.run, long), 0.7 * seconds).median, common, 1)
+        least, most = (2 * count * (model.layer_weights + shape.hidden * count) for count in (short, long))
+        # Against noise: the arithmetic takes between half and all of the long chunk's time.
+        flops = min(max((most - least) / max(many - few, _LEAST_SHARE_LEFT * many), most / many), 2 * most / many)
+        before = many - most / flops
+        return flops, model.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
+
+    def _sampling(self, vocabulary: int, seconds: float) -> float:
+        logits = np.random.default_rng(0).standard_normal((1, vocabulary), np.float32)
+        inputs = [SampleInput(Sampling(seed=0, temperature=0.0), index=0)]
+        return self._repeat(lambda: sample_rows(logits, inputs), seconds).median
+
+    def recurrence(self, name: str, speed: NodeSpeed, seconds: float) -> RecurrenceSpeed:
+        """Fits a line through two sizes of state, for decode and for prefill."""
+        (few, *narrow), (many, *usual) = (
+            self._recurrent_layer(recurrent(name, RECURRENT_LAYERS, is_narrow=is_narrow), speed, share * seconds)
+            for share, is_narrow in ((0.25, True), (0.75, False))
+        )
+        step, token = (max(0.0, wide - thin) / (many - few) for thin, wide in zip(narrow, usual, strict=True))
+        return RecurrenceSpeed(name, max(0.0, narrow[0] - few * step), step, max(0.0, narrow[1] - few * token), token)
+
+    def _recurrent_layer(self, model: RandomModel, speed: NodeSpeed, seconds: float) -> tuple[int, float, float]:
+        """(elements of state, seconds of a decode step, seconds per token of a chunk) of a layer, without its matrices."""
+        tokens = SHORT_CHUNK_TOKENS if self._is_cpu else CHUNK_TOKENS
+        with self._loaded(model) as steps:
+            step, chunk = (
+                _less_overheads(self._repeat(partial(steps.run, count), share * seconds).median, speed, bool(model.attention))
+                / model.layers
+                for count, share in ((1, 0.3), (tokens, 0.6))
+            )  # fmt: skip
+        step -= model.layer_bytes / speed.stream_bytes_per_second
+        chunk -= speed.layer_overhead_seconds + many_rows_seconds(
+            speed, model.layer_bytes, 2 * tokens * model.layer_weights
+        )
+        return model.state_elements, max(0.0, step), max(0.0, chunk) / tokens
+
+    @contextmanager
+    def _loaded(self, model: RandomModel, cells: int = 2 * CHUNK_TOKENS) -> Generator[_Steps]:
+        layers = model.layers + bool(model.attention)
+        offload = Offload(() if self._is_cpu else (DeviceLayers(self._device_id, layers),))
+        with tempfile.TemporaryDirectory(prefix="meshinfer-speed-") as directory:
+            model.write(Path(directory, *stored_gguf_names(1)))
+            with (
+                closing(load_range(Path(directory), 0, layers, offload)) as loaded,
+                closing(_Steps(loaded, cells)) as steps,
+            ):
+                yield steps
+
+    def _repeat(self, run: Callable[[], object], seconds: float) -> Times:
+        run()  # the first one touches new memory, and a GPU compiles its kernels
+        return repeat(run, max(0.0, seconds), now=time.monotonic, timer=self._timer, waited=self._waited)
+
+
+def _less_overheads(seconds: float, speed: NodeSpeed, layers: int) -> float:
+    overheads = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
+    return max(seconds - overheads, _LEAST_SHARE_LEFT * seconds, 1e-9)
