@@ -10,7 +10,7 @@ from meshinfer.engine.llama import cuts
 from meshinfer.models.formats.gguf_architectures import VERDICTS
 from meshinfer.models.pieces import UNUSED
 from tests.engine.llama import architectures
-from tests.engine.llama.architectures import PAGE, Result, all_verdicts, results_of, table_of, verdicts_of
+from tests.engine.llama.architectures import PAGE, POPULAR, Result, all_verdicts, results_of, table_of, verdicts_of
 from tests.engine.llama.tiny_recipes import RECIPES
 
 REWRITE = "`python -m tests.engine.llama.architectures` writes both"
@@ -23,6 +23,10 @@ def test_the_page_has_the_table_of_the_package() -> None:
 def test_only_architectures_with_a_tiny_model_count_as_tested() -> None:
     assert all_verdicts({}).keys() == VERDICTS.keys(), REWRITE
     assert {name for name, verdict in VERDICTS.items() if verdict in ("splits", "whole", "differs")} <= RECIPES.keys()
+
+
+def test_the_popular_models_are_split() -> None:
+    assert {VERDICTS[name] for name in POPULAR} == {"splits"}
 
 
 def test_dense_windowed_and_hybrid_models_give_the_same_logits_at_every_cut() -> None:
