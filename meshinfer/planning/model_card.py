@@ -81,6 +81,8 @@ class LayerCard:
     """Heads of a state that is a matrix for each of them."""
     mapped_bytes: Count = 0
     """N-gram tables that stay on the disk. They are fetched with the layer, but are not in `weights`."""
+    placeholders: Annotated[tuple[Count, ...], sized(0, 1024)] = ()
+    """Layers whose caches a stage of llama.cpp that begins here may allocate besides its own (`engine.llama.slices`)."""
 
 
 @dataclass(frozen=True, slots=True)
