@@ -19,7 +19,7 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 REVISION = "c0ffee" + "0" * 34
-_WEIGHTS = "model.safetensors"
+_WEIGHTS = ("model.safetensors", "model.gguf")
 _HOLD_SECONDS = 60.0
 
 
@@ -186,11 +186,11 @@ class _Handler(BaseHTTPRequestHandler):
         rest, status = data[begin:end], 206 if first else 200
         if self.command == "HEAD":
             return self._reply(Reply(status, headers), size)
-        if self.command == "GET" and 0 < hub.cut_at < len(rest) and name == _WEIGHTS:
+        if self.command == "GET" and 0 < hub.cut_at < len(rest) and name in _WEIGHTS:
             cut, hub.cut_at = hub.cut_at, 0
             self.close_connection = True
             return self._reply(Reply(status, headers, rest[:cut]), len(rest))
-        if self.command == "GET" and hub.hold_at and name == _WEIGHTS:
+        if self.command == "GET" and 0 < hub.hold_at < len(rest) and name in _WEIGHTS:
             hold, hub.hold_at = hub.hold_at, 0
             self._reply(Reply(status, headers, rest[:hold]), len(rest))
             hub.go_on.wait(_HOLD_SECONDS)

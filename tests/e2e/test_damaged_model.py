@@ -47,5 +47,5 @@ def test_invalid_header_is_reported(mesh: LocalMesh) -> None:
         file.seek(8)
         file.write(b"\xff" * 64)
 
-    with pytest.raises(openai.APIStatusError, match="safetensors"):
+    with pytest.raises(openai.APIStatusError, match=r"model\.gguf"):
         ask(mesh.url("solo"), FRANCE)

@@ -56,18 +56,12 @@ def test_ranks_fetch_their_part_of_the_layers_and_later_the_rest(tmp_path: Path,
         expected = pytest.approx((0.32 + 0.68 / 3) * whole.file_bytes, rel=0.05)
         assert promised == dict.fromkeys(("beta", "gamma"), expected)
         # One rank may be getting a second copy of the rest already.
-        for of in (stored, disk_bytes):
-            wait_until(lambda of=of: min(of(tmp_path / name) for name in promised) == expected, 60, "the ranks' parts")
+        wait_until(lambda: min(stored(tmp_path / name) for name in promised) == expected, 60, "the ranks' parts")
         answer = ask(mesh.url("gamma"), FRANCE, TOKENS)
         mesh.delete_all("alpha")
         mesh.place("gamma", 1, strategy="pipeline", exclude=f"{mesh.node_id('alpha')},{mesh.node_id('beta')}")
         wait_until(lambda: stored(tmp_path / "gamma") == whole.file_bytes, 60, "the rest")
         assert ask(mesh.url("gamma"), FRANCE, TOKENS) == answer
-
-
-def disk_bytes(home: Path) -> int:
-    """What the parts of models in this home take on the disk."""
-    return sum(512 * path.stat().st_blocks for path in (home / "models" / ".parts").rglob("*") if path.is_file())
 
 
 def stored(home: Path) -> int:

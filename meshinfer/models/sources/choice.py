@@ -15,8 +15,8 @@ from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.catalogue import SMOLLM2_ID, parse_model_name, resolve
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG, is_adapter_alone
-from meshinfer.models.formats.filenames import CONFIG, SHARD, is_weights
-from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole
+from meshinfer.models.formats.filenames import CONFIG, MANIFEST, SHARD, is_weights
+from meshinfer.models.formats.gguf import gguf_models_in, is_gguf, name_of_whole, stored_gguf
 from meshinfer.models.formats.safetensors import is_safetensors
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.ollama_names import ollama_id
@@ -188,6 +188,8 @@ def _model_at(path: Path, *, by_name: bool) -> Path:
     if path.is_dir():
         names = file_names(path)
         if (CONFIG in names and any(map(is_weights, names))) or is_adapter_alone(names):
+            return path
+        if MANIFEST in names and stored_gguf(path):  # from another store, perhaps with an adapter or a system prompt
             return path
         files = gguf_models_in(path)
         if len(files) > 1:

@@ -105,7 +105,7 @@ def pull_with_a_pause(page: Page, hub: HubServer) -> None:
     button(page, "Pause").click()
     button(page, "Continue SmolLM2").click()
     expect(button(page, "Load …")).to_be_visible(timeout=LONG_MS)
-    assert re.match(r"bytes=\d{8}-", [span for _, name, span in hub.served if name == "model.safetensors"][-1])
+    assert re.match(r"bytes=\d{8}-", [span for _, name, span in hub.served if name == "model.gguf"][-1])
 
 
 def plan(page: Page) -> Locator:

@@ -94,6 +94,8 @@ def test_files_are_stored_as_they_are_and_outlive_their_source(
     assert contents(store, card.model_id) == [part.read_bytes() for part in parts]
     assert (card.model_id, card.layer_count, card.extra, card.engine_names) == ("tiny-UD-IQ1_M", 8, "llama", ("llama",))
     assert json.loads((store.path(card.model_id) / "meshinfer.json").read_text())["format"] == 2, "releases read only 1"
+    other = ModelStore(tmp_path / "other")
+    assert get(other, store.path(card.model_id)) == store.info(card.model_id), "a stored model's directory is a source"
 
 
 def test_quantisations_are_stored_side_by_side_and_once(
