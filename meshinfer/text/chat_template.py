@@ -164,20 +164,36 @@ class ChatTemplate:
         """
         if self._reads_parts_only:
             messages = [_in_parts(message) for message in messages]
-        return self._render(messages, tools, template_arguments or {})
+        if self._needs_reasoning:
+            messages = [_with_reasoning(message) for message in messages]
+        variables = dict(template_arguments or {})
+        try:
+            return self._render(messages, tools, variables)
+        except BadInput as error:
+            # Each family has its own levels, and many refuse the others. They then get their default.
+            if "effort" not in str(error).lower() or variables.pop("reasoning_effort", None) is None:
+                raise
+            return self._render(messages, tools, variables)
+
+    @cached_property
+    def _needs_reasoning(self) -> bool:
+        """Some templates refuse an assistant message without reasoning, but accept an empty one."""
+        chat = [{"role": role, "content": "probe"} for role in ("user", "assistant", "user")]
+        return "reasoning_content" in self.source and (
+            not self._shows_probe(chat) and self._shows_probe(list(map(_with_reasoning, chat)))
+        )
+
+    def _shows_probe(self, messages: Sequence[Mapping[str, Any]]) -> bool:
+        try:
+            return "probe" in self._render(messages, None, {})
+        except BadInput:
+            return False
 
     @cached_property
     def _reads_parts_only(self) -> bool:
         """Templates of vision models may iterate over a message's parts, and write nothing for a string."""
         probe = {"role": "user", "content": "probe"}
-
-        def is_written(message: Mapping[str, Any]) -> bool:
-            try:
-                return "probe" in self._render([message], None, {})
-            except BadInput:
-                return False
-
-        return "content" in self.source and not is_written(probe) and is_written(_in_parts(probe))
+        return "content" in self.source and not self._shows_probe([probe]) and self._shows_probe([_in_parts(probe)])
 
     def _render(
         self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | None, variables: Mapping[str, Any]
@@ -198,6 +214,10 @@ class ChatTemplate:
                 f"the model's chat template fails on this conversation: {type(error).__name__}: {error}",
                 expected="messages with the fields that the template reads",
             ) from error
+
+
+def _with_reasoning(message: Mapping[str, Any]) -> Mapping[str, Any]:
+    return {"reasoning_content": "", **message} if message.get("role") == "assistant" else message
 
 
 def _in_parts(message: Mapping[str, Any]) -> dict[str, Any]:

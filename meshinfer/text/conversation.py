@@ -133,7 +133,7 @@ def _part_text(part: Any) -> str:
 def _arrangements(forms: Sequence[list[Message]]) -> Iterator[list[Message]]:
     seen: list[list[Message]] = []
     for start in (start for form in forms for start in (form, _one_text_before_calls(form))):
-        for arrange in (list, _system_first, _alternating, _system_in_user):
+        for arrange in (list, _system_first, _alternating, system_in_user):
             arranged = arrange(start)
             if arranged not in seen:
                 seen.append(arranged)
@@ -162,7 +162,8 @@ def _alternating(messages: list[Message]) -> list[Message]:
     return out
 
 
-def _system_in_user(messages: list[Message]) -> list[Message]:
+def system_in_user(messages: list[Message]) -> list[Message]:
+    """Alternating messages, of which the first begins with the system text."""
     first, *others = _system_first(messages) or [{}]
     if first.get("role") != "system":
         return _alternating(messages)

@@ -39,7 +39,7 @@ from meshinfer.models.formats.config import longest_context
 from meshinfer.models.formats.extras import LLAMA, installed_extras, require_extra
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
-from meshinfer.text.conversation import for_template, render_adapted
+from meshinfer.text.conversation import for_template
 from meshinfer.text.deepseek_template import deepseek_template
 from meshinfer.text.encoding import ANCHOR, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
@@ -48,17 +48,16 @@ from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.harmony import answers_in_channels
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import TextSide
+from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import (
     TokenizerFacts,
     call_parser_name,
     function_template,
-    reasoning_markers,
-    structural_markers,
     tokenizer_defaults,
 )
 from meshinfer.text.tokenizer import GuardedTokenizer, load_tokenizer, named_tokens_of
 from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, CallFormat, format_for
-from meshinfer.text.tool_calls.own_formats import own_format
+from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
 from meshinfer.text.turn_markers import TurnMarkers, learn_markers
 from meshinfer.wire.records import MAX_BREAKER_BYTES
@@ -70,14 +69,6 @@ _MAX_BIASED_TOKENS = 1024
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""
-
-_REASONING_MARKERS = (
-    ("<think>", "</think>"),
-    ("[THINK]", "[/THINK]"),
-    ("<seed:think>", "</seed:think>"),
-    ("<thought>", "</thought>"),
-)
-"""Reasoning markers for models that mlx-lm does not recognise. They are looked for in the template and the vocabulary."""
 
 
 class TextModel(TextSide):
@@ -179,32 +170,39 @@ class TextModel(TextSide):
     def _turns_with_tools(self) -> ToolTurns:
         assert self._tool_template is not None
         return (
-            self._turns if self._tool_template is self._template else ToolTurns(self._tool_template, self.call_format)
+            self._turns
+            if self._tool_template is self._template
+            else ToolTurns(self._tool_template, self.call_format, self._template)
         )
 
     @cached_property
     def call_format(self) -> CallFormat:
         if INKLING.start in _Vocabulary(self._tokenizer):
             return INKLING
-        template = self._tool_template
-        source = template.source if template else ""
+        source = self._tool_template.source if self._tool_template else ""
+        if not self._call_parser and (distinct := distinct_format(self._template_text)):
+            return distinct
         parser = self._call_parser or call_parser_name(TokenizerFacts(source, _Vocabulary(self._tokenizer)))
         if parser and (known := format_for(parser, source)):
             return known
         if self.answers_in_channels:
             return HARMONY
-        return own_format(source, written_calls(template) if template else "") or COMMON_FORMAT
+        return own_format(self._template_text) or COMMON_FORMAT
+
+    @cached_property
+    def _template_text(self) -> str:
+        """The texts by which a model is recognised. Some templates put their markers together, so they are also rendered."""
+        template = self._tool_template
+        return template.source + written_calls(template) if template else ""
 
     @cached_property
     def reasoning_markers(self) -> tuple[str, str] | None:
-        vocabulary = _Vocabulary(self._tokenizer)
         source = self._template.source if self._template else ""
-        named = (pair for pair in _REASONING_MARKERS if pair[1] in source or pair[1] in vocabulary)
-        return reasoning_markers(TokenizerFacts("", vocabulary)) or next(named, None)
+        return reasoning_markers(source + self._template_text, _Vocabulary(self._tokenizer))
 
     @cached_property
     def structural_markers(self) -> tuple[str, ...]:
-        return structural_markers(TokenizerFacts("", _Vocabulary(self._tokenizer)))
+        return structural_markers(self._template_text, _Vocabulary(self._tokenizer))
 
     @cached_property
     def turn_markers(self) -> TurnMarkers:
@@ -243,9 +241,9 @@ class TextModel(TextSide):
         end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
         if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
-        forms, shown = turns.prepare(guarded, shield.guard(tools))
-        render = partial(template.render, tools=shown, template_arguments=shield.guard(template_arguments))
-        rendered = render_adapted(render, forms).partition(end_of_text)[0]
+        rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments)).partition(end_of_text)[
+            0
+        ]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
         return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids

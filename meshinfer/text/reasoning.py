@@ -194,7 +194,7 @@ class MarkedParts:
         reasoning, calls = self._markers.reasoning, self._markers.calls
         markers = [*self._markers.dropped]
         if reasoning and self._is_fresh:
-            markers.append(reasoning[0])
+            markers += reasoning if not self._has_content else reasoning[:1]  # an end alone: there is no reasoning
         if calls and (self._is_fresh or not calls.is_first):
             markers.append(calls.start)
         found = earliest(raw, markers)
@@ -203,7 +203,8 @@ class MarkedParts:
             return
         position, marker = found
         body = len(raw[:position].rstrip())
-        if body and marker in ((reasoning or ("",))[0], calls.start if calls and calls.is_first else ""):  # not fresh
+        only_first = (*(reasoning or ()), calls.start if calls and calls.is_first else "")
+        if body and marker in only_first and marker not in self._markers.dropped:  # not fresh
             yield from self._text("content", self._buffer.take(position + 1))
             return
         yield from self._text("content", self._buffer.take(body))

@@ -36,7 +36,7 @@ _ENDS_OF_TURN = frozenset((
 ))  # fmt: skip
 """Control tokens that end a completion too, because many files name only one end."""
 _ENDS_OF_MESSAGE = ("<|end|>", "<|eom|>")
-"""In a vocabulary with `<|message|>`, a completion has several messages and continues after these."""
+"""In a vocabulary with `<|message|>` or `<|flush|>`, a completion has several messages and continues after these."""
 
 _SAMPLING = {"temp": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p"}
 _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
@@ -133,7 +133,7 @@ def _token_id(metadata: Mapping[str, Any], name: str) -> int | None:
 def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) -> dict[str, Any]:
     bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
     others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
-    if "<|message|>" in metadata["tokenizer.ggml.tokens"]:
+    if any(sign in metadata["tokenizer.ggml.tokens"] for sign in ("<|message|>", "<|flush|>")):
         others = [index for index in others if index not in map(control.get, _ENDS_OF_MESSAGE)]
     ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
     suggested = {name: metadata.get(f"general.sampling.{key}") for key, name in _SAMPLING.items()}

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from meshinfer.text.grammar.compiler import ANYTHING, Lark
 from meshinfer.text.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.interface import TextSide
-from meshinfer.text.tool_calls.formats import INKLING
+from meshinfer.text.tool_calls.formats import INKLING, CallFormat
 from meshinfer.text.tool_calls.grammar import call_rules
 
 _CHANNEL = "<|channel|>"
@@ -43,16 +44,33 @@ def answer_grammar(
     rules, choices = list[str](), list[str]()
     if text:
         choices.append(_text_message(model, lark))
+    names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
-        form = model.call_format
-        choices.append("calls")
+        form = _in_messages(model.call_format) if names_recipients else model.call_format
+        # Many templates write line breaks before calls, which `reasoning` takes if there is any.
+        choices.append("calls" if model.answers_in_channels or form == INKLING else r"/\n{1,2}/? calls")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
     before = _reasoning(model, prompt_ids, lark, rules)
+    if names_recipients:
+        before = f'" "? {before}'  # the prompt ends with the role
     rules.insert(0, f"start: {before} ({' | '.join(choices)})")
     grammars: list[Any] = [{"name": "answer", "lark_grammar": "\n".join(rules)}]
     if text:
         grammars.append({**json.loads(text)["grammars"][0], "name": "text"})
     return json.dumps({"grammars": grammars}, ensure_ascii=False)
+
+
+def _in_messages(form: CallFormat) -> CallFormat:
+    """Each call is a message of its own, whose recipient is the function."""
+    return replace(
+        form,
+        opening="",
+        before_name="to=",
+        after_name=f"<|message|>{form.opening}{form.before_name}{{name}}{form.after_name}",
+        after_arguments=form.after_arguments + form.closing,
+        between="<|eom|><|start|>assistant ",
+        closing="",
+    )
 
 
 def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str]) -> str:

@@ -10,6 +10,7 @@ Each family has a form of its own, which mlx-lm's parser of the same name reads:
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -19,7 +20,7 @@ from typing import Any
 class ParameterForm:
     """Arguments that are written one by one: `before_name KEY after_name VALUE after_value`, with `between` between them.
 
-    Values are JSON, except strings if `quote` is given.
+    Values are JSON, except strings if `quote` is given. `{name}` in `after_value` repeats the key.
     """
 
     before_name: str
@@ -28,6 +29,13 @@ class ParameterForm:
     between: str = ""
     quote: str | None = None
     """Text before and after a string, which then stands as it is. None: strings are JSON as well."""
+    after_text_name: str = ""
+    """Replaces `after_name` before a string, if it is not empty."""
+
+    def for_value(self, key: str, *, is_text: bool) -> ParameterForm:
+        """The form of one argument."""
+        after_name = self.after_text_name if is_text and self.after_text_name else self.after_name
+        return replace(self, after_name=after_name, after_value=self.after_value.replace("{name}", key))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +62,12 @@ class CallFormat:
     """None: the arguments are one JSON object."""
     is_first: bool = False
     """Only a completion that begins with `start` is a call, because `start` is an ordinary text."""
+    sorts_keys: bool = False
+    """The model writes arguments in alphabetical order, not in that of the schema."""
+
+    def in_order(self, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Arguments, or their schemas, in the order in which the model writes them."""
+        return {key: arguments[key] for key in sorted(arguments, key=str.lower)} if self.sorts_keys else arguments
 
     def write(self, calls: Iterable[tuple[str, Mapping[str, Any]]]) -> str:
         """The text of a completion with these calls, each with a name and arguments."""
@@ -64,21 +78,20 @@ class CallFormat:
         return self.before_name + name + self.after_name.replace("{name}", name)
 
     def _one(self, name: str, arguments: Mapping[str, Any]) -> str:
-        return f"{self.before_arguments(name)}{self._arguments(arguments)}{self.after_arguments}"
+        return f"{self.before_arguments(name)}{self._arguments(self.in_order(arguments))}{self.after_arguments}"
 
     def _arguments(self, arguments: Mapping[str, Any]) -> str:
         form = self.parameters
         if form is None:
             return json.dumps(arguments, ensure_ascii=False)
-        return form.between.join(
-            f"{form.before_name}{key}{form.after_name}{_value(value, form.quote)}{form.after_value}"
-            for key, value in arguments.items()
-        )
+        return form.between.join(_argument(form, key, value) for key, value in arguments.items())
 
 
-def _value(value: Any, quote: str | None) -> str:
-    plain = isinstance(value, str) and quote is not None
-    return f"{quote}{value}{quote}" if plain else json.dumps(value, ensure_ascii=False)
+def _argument(form: ParameterForm, key: str, value: Any) -> str:
+    form = form.for_value(key, is_text=isinstance(value, str))
+    is_plain = isinstance(value, str) and form.quote is not None
+    text = f"{form.quote}{value}{form.quote}" if is_plain else json.dumps(value, ensure_ascii=False)
+    return f"{form.before_name}{key}{form.after_name}{text}{form.after_value}"
 
 
 def json_list(start: str, end: str, name: str = "name", arguments: str = "arguments") -> CallFormat:
@@ -125,6 +138,7 @@ INKLING = CallFormat(
     after_name='<|content_invoke_tool_json|>{"name":"{name}","args":',
     after_arguments="}<|end_message|>",
     between="<|message_model|>",
+    sorts_keys=True,
 )
 """How Inkling writes a call, after the role of its message: `inkling` finds it."""
 
@@ -213,6 +227,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             after_arguments="}<tool_call|>",
             between="",
             parameters=ParameterForm("", ":", between=",", quote='<|"|>'),
+            sorts_keys=True,
         ),
         CallFormat(
             parser="function_gemma",
@@ -223,6 +238,7 @@ _FORMATS: Mapping[str, CallFormat] = {
             after_arguments="}<end_function_call>",
             between="",
             parameters=ParameterForm("", ":", between=",", quote="<escape>"),
+            sorts_keys=True,
         ),
         CallFormat(
             parser="kimi_k2",
@@ -266,6 +282,9 @@ def format_for(parser: str, template: str) -> CallFormat | None:
     """
     if parser == "mistral" and "[ARGS]" not in template:
         return replace(json_list("[TOOL_CALLS]", ""), parser=parser)
+    if parser == "glm47" and re.search(r"</arg_key>(\\n|\n)\s*<arg_value>", template):  # GLM 4.5 and 4.6
+        lines = ParameterForm("<arg_key>", "</arg_key>\n<arg_value>", "</arg_value>\n", quote="")
+        return replace(_FORMATS[parser], after_name="\n", parameters=lines)
     if parser == "laguna":  # reads the same as GLM's
         return replace(_FORMATS["glm47"], parser=parser)
     return _FORMATS.get(parser)

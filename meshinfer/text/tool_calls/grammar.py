@@ -35,6 +35,8 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
     after, between, closing = map(
         lark.literal, (space, form.between.removeprefix(space), form.closing.removeprefix(space))
     )
+    if form.between == "\n" and not space:
+        between += "?"  # the models of one form differ in this
     more = f"({between} call {after}){{0,{MOST_CALLS - 1}}}" if parallel else ""
     rules = [
         f"calls: {lark.literal(form.opening)} call {after} {more} {closing}",
@@ -44,6 +46,8 @@ def call_rules(form: CallFormat, tools: Iterable[Mapping[str, Any]], lark: Lark,
         begin = lark.literal(form.before_arguments(function["name"]))
         rules.append(f"call_{index}: {begin} arguments_{index} {lark.literal(form.after_arguments)}")
         schema = _parameters(function)
+        if isinstance(properties := schema.get("properties"), dict):
+            schema = {**schema, "properties": form.in_order(properties)}
         if form.parameters is None:
             rules.append(f"arguments_{index}: {json_value(schema)}")
         else:
@@ -69,6 +73,9 @@ def _one_by_one(rule: str, schema: Mapping[str, Any], form: ParameterForm, lark:
     properties = schema.get("properties")
     between = lark.literal(form.between)
     if not isinstance(properties, dict) or not properties:
+        if "{name}" in form.after_value:  # no grammar can repeat an arbitrary name
+            return [f'{rule}: ""']
+        form = form.for_value("", is_text=True)
         name = f"{lark.literal(form.before_name)} /[A-Za-z0-9_.-]+/ {lark.literal(form.after_name)}"
         return [
             f"{rule}: ({rule}_any ({between} {rule}_any)*)?",
@@ -82,13 +89,20 @@ def _one_by_one(rule: str, schema: Mapping[str, Any], form: ParameterForm, lark:
     rules = [f"{rule}: {rule}_0"]
     for index, (key, described) in enumerate(entries):
         own = f"{rule}_{index}"
-        name = lark.literal(f"{form.before_name}{key}{form.after_name}")
+        value = described if isinstance(described, dict) else {}
+        written = form.for_value(key, is_text="string" in _kinds(value))
+        name = lark.literal(f"{written.before_name}{key}{written.after_name}")
         rules.append(f"{own}_one: {name} {own}_value")
-        rules += _value(f"{own}_value", described if isinstance(described, dict) else {}, form, lark, definitions)
+        rules += _value(f"{own}_value", value, written, lark, definitions)
         skip = f"{rule}_{index + 1}"
         rules.append(f"{own}: {own}_one {skip}_more" + ("" if key in required else f" | {skip}"))
         rules.append(f"{own}_more: {between} {own}_one {skip}_more" + ("" if key in required else f" | {skip}_more"))
     return [*rules, f'{rule}_{len(entries)}: ""', f'{rule}_{len(entries)}_more: ""']
+
+
+def _kinds(schema: Mapping[str, Any]) -> set[str]:
+    kinds = schema.get("type", () if schema else ("string", *_OTHER_TYPES))
+    return {kinds} if isinstance(kinds, str) else set(kinds)
 
 
 def _value(
@@ -101,8 +115,7 @@ def _value(
     """Rules for the value of one argument and the text after it."""
     after = lark.literal(form.after_value)
     as_json = f"{json_value({**(definitions or {}), **schema})} {after}"
-    kinds = schema.get("type", () if schema else ("string", *_OTHER_TYPES))
-    kinds = {kinds} if isinstance(kinds, str) else set(kinds)
+    kinds = _kinds(schema)
     if form.quote is None or "string" not in kinds:
         return [f"{rule}: {as_json}"]
     quote = lark.literal(form.quote)

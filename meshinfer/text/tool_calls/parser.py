@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.mlx_lm_files import call_parser
-from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.tool_calls.formats import CallFormat, ParameterForm
 from meshinfer.text.tool_calls.own_formats import OWN_PARSERS
 
 Definitions = Sequence[Mapping[str, Any]]
@@ -19,6 +20,9 @@ Definitions = Sequence[Mapping[str, Any]]
 
 _CALL_ID = re.compile(r"\[CALL_ID\][^\[]*")
 
+
+_STRIPPING = ("glm47", "laguna", "longcat", "minimax_m2", "muse_spark", "qwen3_coder", "tagged")
+"""Parsers that strip strings or read them as JSON. That would change the indentation of code, or the content of a file."""
 
 _MOST_NESTED = 8
 """How many places are tried as the beginning of a call: in some forms, its arguments may contain the same text, such as `{"`."""
@@ -45,6 +49,8 @@ def parse_calls(form: CallFormat, text: str, tools: Definitions) -> tuple[ToolCa
     except Exception:  # noqa: BLE001 - the parsers raise any kind of error for text that is no call
         return ()
     entries = parsed if isinstance(parsed, list) else [parsed]
+    if form.parameters and form.parameters.quote == "" and form.parser in _STRIPPING:
+        _restore_texts(entries, form.parameters, text, tools)
     calls = [_call(entry, tools, has_types=form.parameters is None) for entry in entries]
     return tuple(call for call in calls if call) if all(calls) else ()
 
@@ -69,7 +75,7 @@ def is_cut(form: CallFormat, text: str) -> bool:
     """Whether `text` ends inside a value, so that the marker after it belongs to the value."""
     if form.parameters is not None:
         end = form.parameters.after_value.strip()
-        return bool(end) and text.count(form.parameters.before_name) > text.count(end)
+        return bool(end) and "{name}" not in end and text.count(form.parameters.before_name) > text.count(end)
     whole = f"{form.start}{text}{form.end}" if form.is_first else text.strip()
     try:
         json.loads(whole)
@@ -90,6 +96,32 @@ def arguments_text(arguments: Any) -> str | None:
     if arguments is None:
         arguments = {}
     return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False)) if isinstance(arguments, dict) else None
+
+
+def _restore_texts(entries: Sequence[Any], form: ParameterForm, text: str, tools: Definitions) -> None:
+    """Set the arguments that are declared as strings to exactly what stands in `text`."""
+    before, between, after = (
+        r"\s*".join(map(re.escape, re.findall(r"[^\s>]*>|[^\s>]+", part)))
+        for part in (form.before_name, form.after_name, form.after_value)
+    )
+    first, last = ("\n?" if has_line else "" for has_line in (form.after_name[-1] == "\n", form.after_value[0] == "\n"))
+    written: defaultdict[str, deque[str]] = defaultdict(deque)
+    for key, value in re.findall(rf"{before}([^<>]*?){between}{first}(.*?){last}{after}", text, re.DOTALL):
+        written[key.strip()].append(value)
+    given = [entry["arguments"] for entry in entries if isinstance(entry.get("arguments"), dict)]
+    if sum(map(len, given)) != sum(map(len, written.values())):  # the parser has read another form, or a key twice
+        return
+    known = {tool["function"]["name"]: _properties(tool["function"]) for tool in tools}
+    for entry in entries:
+        arguments = entry.get("arguments")
+        for key in arguments if isinstance(arguments, dict) else ():
+            exact, schema = (
+                written[key].popleft() if written[key] else None,
+                known.get(str(entry.get("name")), {}).get(key),
+            )
+            is_text = isinstance(schema, dict) and schema.get("type") == "string" and "enum" not in schema
+            if is_text and exact is not None and arguments[key] is not None:
+                arguments[key] = exact
 
 
 def _call(entry: Any, tools: Definitions, *, has_types: bool) -> ToolCall | None:

@@ -5,6 +5,7 @@ Templates differ in what they support. A probe conversation determines that once
 | the template …              | what it gets                                                          |
 |-----------------------------|-----------------------------------------------------------------------|
 | does not show functions     | a system message that describes them, and how to call them            |
+| fails on their schemas      | the same                                                              |
 | takes one call per message  | a message for each call, followed by its result (Llama)               |
 | wants arguments as text     | JSON text, and null for an empty content (DeepSeek)                   |
 | leaves out calls            | assistant messages with the calls as text, as the model writes them   |
@@ -19,14 +20,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count, takewhile
 from typing import Any, Literal
 
 from meshinfer.base.errors import BadInput
 from meshinfer.text.chat_template import Template
-from meshinfer.text.conversation import Message, with_json_arguments
+from meshinfer.text.conversation import Message, render_adapted, system_in_user, with_json_arguments
 from meshinfer.text.tool_calls.formats import CallFormat
 
 _Arrange = Callable[[list[Message]], list[Message]]
@@ -45,10 +47,27 @@ The results come in the next message. Without a need for a function, answer as u
 class ToolTurns:
     """Prepares conversations for one chat template."""
 
-    def __init__(self, template: Template, form: CallFormat) -> None:
-        """`form`: how the model writes calls."""
+    def __init__(self, template: Template, form: CallFormat, plain: Template | None = None) -> None:
+        """`form`: how the model writes calls. `plain`: its template for conversations without tools, if that is another one."""
+        self._plain = plain or template
         self._template = template
         self._form = form
+
+    def render(
+        self, messages: list[Message], tools: Sequence[Any] | None, template_arguments: Mapping[str, Any] | None
+    ) -> str:
+        """The prompt for a conversation. Raises BadInput if the template accepts no form of it."""
+        forms, shown = self.prepare(messages, tools)
+        try:
+            return render_adapted(
+                partial(self._template.render, tools=shown, template_arguments=template_arguments), forms
+            )
+        except BadInput:
+            if tools:  # it may fail on their schemas
+                with suppress(BadInput):
+                    render = partial(self._plain.render, template_arguments=template_arguments)
+                    return render_adapted(render, [self._described(self._as_text(messages), tools)])
+            raise
 
     def prepare(
         self, messages: list[Message], tools: Sequence[Any] | None
@@ -59,7 +78,7 @@ class ToolTurns:
             messages = _with_ids_of_kimi(messages) if self._form.parser == "kimi_k2" else messages
             choices = [self._arrange(messages), self._as_text(messages)]
         if tools and self._shows_tools == "never":
-            return [_described(each, tools, self._form) for each in choices], None
+            return [self._described(each, tools) for each in choices], None
         if tools and self._shows_tools == "in a system message":
             choices = [_with_system_message(each) for each in choices]
         return choices, tools
@@ -78,6 +97,20 @@ class ToolTurns:
             if all(part in rendered for part in expected):
                 return arrange
         return self._as_text
+
+    def _described(self, messages: list[Message], tools: Sequence[Any]) -> list[Message]:
+        """`messages` with the functions in the first system message."""
+        lines = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
+        example = self._form.write([("function_name", {"argument": "value"})])
+        text = _DESCRIPTION.format(tools=lines, example=example)
+        first, *others = _with_system_message(messages)
+        described = [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
+        return system_in_user(described) if self._drops_system else described
+
+    @cached_property
+    def _drops_system(self) -> bool:
+        rendered = _rendered(self._plain, [{"role": "system", "content": "probe_0"}, *_PROBE[:1]])
+        return "probe" in rendered and "probe_0" not in rendered
 
     # --- calls and results as text --------------------------------------------------------------
 
@@ -150,15 +183,6 @@ _NO_TEXT: Message = {"role": "system", "content": ""}
 
 def _with_system_message(messages: list[Message]) -> list[Message]:
     return messages if messages and messages[0].get("role") == "system" else [_NO_TEXT, *messages]
-
-
-def _described(messages: list[Message], tools: Sequence[Any], form: CallFormat) -> list[Message]:
-    """`messages` with the functions in the first system message."""
-    lines = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
-    example = form.write([("function_name", {"argument": "value"})])
-    text = _DESCRIPTION.format(tools=lines, example=example)
-    first, *others = _with_system_message(messages)
-    return [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
 
 
 # --- arrangements ---------------------------------------------------------------------------------

@@ -1,0 +1,52 @@
+"""Finds the markers that a model writes around its reasoning and its visible text. Pure."""
+
+from __future__ import annotations
+
+from meshinfer.text import mlx_lm_files
+from meshinfer.text.mlx_lm_files import TokenizerFacts, Vocabulary
+
+_DISTINCT = (
+    ("<mm:think>", "</mm:think>"),  # MiniMax M3
+    ("<think:opensource>", "</think:opensource>"),  # Hunyuan 3
+    ("<ifm|think>", "</ifm|think>"),  # K2 Horizon
+    ("<|START_THINKING|>", "<|END_THINKING|>"),  # Command
+    ("Here are my reasoning steps:", "[BEGIN FINAL RESPONSE]"),  # Apriel
+)
+"""Reasoning markers that count if the template has them, also with `<think>` in the vocabulary."""
+
+_OTHERS = (
+    ("<think>", "</think>"),
+    ("[THINK]", "[/THINK]"),
+    ("<seed:think>", "</seed:think>"),
+    ("<thought>", "</thought>"),
+)
+"""For models that mlx-lm does not recognise. They are looked for in the template and the vocabulary."""
+
+_SOLAR = "<|begin|>assistant"
+"""Solar Open writes its reasoning, its text and its calls as messages with this header."""
+
+_HIDDEN = {
+    _SOLAR: (_SOLAR,),
+    "[BEGIN FINAL RESPONSE]": ("[END FINAL RESPONSE]",),
+    "<|START_RESPONSE|>": ("<|START_RESPONSE|>", "<|END_RESPONSE|>"),
+    "<|START_TEXT|>": ("<|START_TEXT|>", "<|END_TEXT|>"),
+    "<channel|>": ("<|channel>thought\n<channel|>", "<channel|>"),  # Gemma 4 may repeat these after its text
+}
+"""Markers that are no part of the visible text, by a text of the template."""
+
+
+def reasoning_markers(template: str, vocabulary: Vocabulary) -> tuple[str, str] | None:
+    """The texts before and after a model's reasoning. `template`: its source, and a conversation that it has rendered."""
+    if _SOLAR in template and "<|think|>" in template:
+        return "<|think|>", "<|end|>"
+    return (
+        next((pair for pair in _DISTINCT if pair[1] in template), None)
+        or mlx_lm_files.reasoning_markers(TokenizerFacts("", vocabulary))
+        or next((pair for pair in _OTHERS if pair[1] in template or pair[1] in vocabulary), None)
+    )
+
+
+def structural_markers(template: str, vocabulary: Vocabulary) -> tuple[str, ...]:
+    """Markers around the completion that are hidden from the client."""
+    own = (marker for sign, markers in _HIDDEN.items() if sign in template for marker in markers)
+    return (*mlx_lm_files.structural_markers(TokenizerFacts("", vocabulary)), *own)

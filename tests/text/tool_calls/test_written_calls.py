@@ -1,0 +1,194 @@
+"""Calls and reasoning as the templates of real models write them are read back exactly, and can be forced."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import Any
+
+import pytest
+from llguidance import LLMatcher
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text.completion import TextAnswer
+from meshinfer.text.grammar.process import vocabulary_of
+from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.model import TextModel
+from meshinfer.wire.requests import Generated
+from meshinfer_testing.text import tiny_tokenizer
+
+PROPERTIES = {
+    "text": {"type": "string"},
+    "-n": {"type": "integer"},
+    "from": {"type": "array", "items": {"type": "string"}},
+}
+TOOLS = [{"type": "function", "function": {"name": "fs.write-file", "parameters": {"properties": PROPERTIES}}}]
+NAME = "fs.write-file"
+MUSE = ("<|start|>", "<|message|>", "<|eom|>")
+GEMMA = ("<|tool_call>", "<tool_call|>", '<|"|>', "<|channel>", "<channel|>")
+M = "]<]minimax[>["
+QUESTION = [{"role": "user", "content": "Q"}]
+
+
+def model_of(sign: str, *special: str, parser: str | None = None) -> TextModel:
+    """A model whose template only has the text `sign`."""
+    tokenizer = tiny_tokenizer()
+    tokenizer.add_special_tokens(list(special))
+    template = ChatTemplate(f"{{% raw %}}{sign}{{% endraw %}}", {}, datetime.now)
+    return TextModel(tokenizer, template, {}, (), None, "secret", call_parser=parser)
+
+
+def read(model: TextModel, completion: str) -> tuple[str, str, list[Any]]:
+    """Reasoning, text and the arguments of calls, streamed byte by byte."""
+    answer = TextAnswer(model, [], tools=TOOLS)
+    deltas = [*(answer.push(Generated(0, each)) for each in model.encode_text(completion)), answer.finish()]
+    calls = [call for delta in deltas for call in delta.tool_calls]
+    assert {call.name for call in calls} <= {NAME}
+    arguments = [json.loads(call.arguments) for call in calls]
+    return "".join(delta.reasoning for delta in deltas), "".join(delta.text for delta in deltas), arguments
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        *(model_of("", parser=name) for name in ("glm47", "minimax_m2", "muse_spark", "qwen3_coder", "pythonic")),
+        *map(model_of, ("<seed:tool_call>", "<ifm|tool_calls>", "<tool_sep:opensource>", "<｜DSML｜ calls>", M)),
+        model_of("", parser="gemma4"),
+    ],
+    ids=lambda model: model.call_format.start,
+)
+def test_strings_keep_their_whitespace_and_their_type(model: TextModel) -> None:
+    calls = [{"text": text, "-n": 3, "from": ["a"]} for text in ("  x = f('a', b=1)\n\n", '{"a": 1}', "05")]
+    assert read(model, model.call_format.write((NAME, call) for call in calls)) == ("", "", calls)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("text='a\n  b', -n=-1", {"text": "a\n  b", "-n": -1}),
+        ("text='it's \"so\"', from=['a, b', 'c']", {"text": 'it\'s "so"', "from": ["a, b", "c"]}),
+        ("text='f(\\'a\\', b=1)\\d'", {"text": "f('a', b=1)\\d"}),
+        ("a={'b': true, 'c': None}, d=False", {"a": {"b": True, "c": None}, "d": False}),
+        ("text='" + "\\'a\\', b=" * 100 + "'", {"text": "'a', b=" * 100}),
+        ("", {}),
+    ],
+)
+def test_calls_of_lfm_need_not_be_python(arguments: str, expected: dict[str, Any]) -> None:
+    completion = f"<|tool_call_start|>[{NAME}({arguments}), {NAME}()]<|tool_call_end|>"
+    assert read(model_of("<|tool_call_start|>"), completion) == ("", "", [expected, {}])
+
+
+@pytest.mark.parametrize(
+    ("model", "completion", "expected"),
+    [
+        (
+            model_of("<|tool_call><tool_call|><channel|>", *GEMMA),
+            f'<|channel>thought\nR<channel|>T<|tool_call>call:{NAME}{{-n:1,a:{{b c:[<|"|>d,e:<|"|>,None]}}}}<tool_call|>',
+            ("R", "T", [{"-n": 1, "a": {"b c": ["d,e:", None]}}]),
+        ),
+        (model_of("<channel|>", *GEMMA), "T<|channel>thought\n<channel|>", ("", "T", [])),
+        (
+            model_of(f"{M}</mm:think>"),
+            (
+                f'<mm:think>R</mm:think>T{M}<tool_call>\n{M}<invoke name="{NAME}">{M}<from>{M}<item>1{M}</item>{M}</from>'
+                f"{M}<a>{M}<b>true{M}</b>{M}</a>{M}</invoke>\n{M}</tool_call>"
+            ),
+            ("R", "T", [{"from": ["1"], "a": {"b": True}}]),
+        ),
+        (model_of("</mm:think>"), "</mm:think>T</mm:think>", ("", "T</mm:think>", [])),
+        (
+            model_of("<|END_THINKING|><|START_TEXT|>"),
+            "<|START_THINKING|>R<|END_THINKING|><|START_TEXT|>T<|END_TEXT|>",
+            ("R", "T", []),
+        ),
+        (
+            model_of("[BEGIN FINAL RESPONSE]"),
+            "Here are my reasoning steps:\nR\n[BEGIN FINAL RESPONSE]\nT\n[END FINAL RESPONSE]",
+            ("R", "T", []),
+        ),
+        (
+            model_of("<|begin|>assistant<|think|><|tool_call:args|>", "<|end|>", "<|content|>"),
+            (
+                "<|think|>R<|end|><|begin|>assistant<|content|>T<|end|><|begin|>assistant<|tool_calls|>"
+                f"<|tool_call:begin|>a1<|tool_call:name|>{NAME}<|tool_call:args|>{{}}<|tool_call:end|>"
+            ),
+            ("R", "T", [{}]),
+        ),
+    ],
+    ids=["Gemma 4", "Gemma 4, late", "MiniMax M3", "no reasoning", "Command", "Apriel", "Solar Open"],
+)
+def test_reasoning_text_and_calls_are_told_apart(model: TextModel, completion: str, expected: Any) -> None:
+    assert read(model, completion) == expected
+
+
+ATEM = f'to={NAME}<|message|><atem:function_calls>\n<atem:invoke name="{NAME}">\n</atem:invoke>\n</atem:function_calls>'
+GLM = f"<tool_call>{NAME}<arg_key>-n</arg_key><arg_value>1</arg_value></tool_call>"
+
+
+@pytest.mark.parametrize(
+    ("model", "completion", "expected"),
+    [
+        (model_of("<atem:function_calls>", *MUSE), f" {ATEM}<|eom|><|start|>assistant {ATEM}", [{}, {}]),
+        (model_of("<arg_key>"), GLM * 2, [{"-n": 1}] * 2),
+        (
+            model_of("", *GEMMA, parser="gemma4"),
+            f'<|tool_call>call:{NAME}{{-n:1,text:<|"|>a<|"|>}}<tool_call|>',
+            [{"-n": 1, "text": "a"}],
+        ),
+        (
+            model_of("<｜DSML｜tool_calls>"),
+            (
+                f'\n\n<｜DSML｜tool_calls>\n<｜DSML｜invoke name="{NAME}">\n<｜DSML｜parameter name="text" string="true">a'
+                "</｜DSML｜parameter>\n</｜DSML｜invoke>\n</｜DSML｜tool_calls>"
+            ),
+            [{"text": "a"}],
+        ),
+        (
+            model_of(M, M),
+            f'{M}<tool_call>\n{M}<invoke name="{NAME}">{M}<text>a{M}</text>{M}</invoke>\n{M}</tool_call>',
+            [{"text": "a"}],
+        ),
+    ],
+    ids=["Muse", "GLM", "Gemma 4", "DeepSeek V4", "MiniMax M3"],
+)
+def test_a_forced_call_is_written_as_the_model_learned_it(model: TextModel, completion: str, expected: Any) -> None:
+    matcher = LLMatcher(vocabulary_of(model, model.vocab_size), answer_grammar(model, (), tools=TOOLS), log_level=0)
+    assert matcher.consume_tokens(list(model.encode_text(completion))), matcher.get_error()
+    assert matcher.is_accepting()
+    assert read(model, completion)[2] == expected
+
+
+def prompt_of(source: str, messages: list[Any], **options: Any) -> str:
+    model = TextModel(tiny_tokenizer(), ChatTemplate(source, {}, datetime.now), {}, (), None, "secret")
+    return model.prompt_text(model.render_chat(messages, **options))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "{% for t in tools or () %}{{ t.function.name + t.function.parameters.type }}{% endfor %}{{ messages }}",
+        "{% for m in messages if m.role != 'system' %}{{ m.content }}{% endfor %}",
+    ],
+    ids=["fails on the schema", "drops system messages"],
+)
+def test_functions_are_described_if_the_template_cannot_show_them(source: str) -> None:
+    assert NAME in prompt_of(source, QUESTION, tools=TOOLS)
+
+
+def test_an_unknown_level_of_effort_gives_the_default() -> None:
+    source = (
+        "{% set level = reasoning_effort | default('max') %}{{ level }}"
+        "{% if level not in ('low', 'max') or messages[0].role != 'user' %}{{ raise_exception('effort') }}{% endif %}"
+    )
+    levels = [prompt_of(source, QUESTION, template_arguments={"reasoning_effort": each}) for each in ("low", "medium")]
+    assert levels == ["low", "max"]
+    with pytest.raises(BadInput, match="effort"):
+        prompt_of("{{ raise_exception('effort') }}", QUESTION, template_arguments={"reasoning_effort": "low"})
+
+
+def test_a_template_that_demands_reasoning_gets_an_empty_one() -> None:
+    source = (
+        "{% for m in messages %}{{ m.reasoning_content + ':' if m.role == 'assistant' }}{{ m.content }}{% endfor %}"
+    )
+    assert prompt_of(source, [*QUESTION, {"role": "assistant", "content": "A"}, *QUESTION]) == "Q:AQ"
