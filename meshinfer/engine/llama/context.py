@@ -14,9 +14,12 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.engine.llama.describe import card_of
 from meshinfer.engine.llama.layer_range import LayerRange, RangeContext
 from meshinfer.engine.llama.library import lc, logged_lines
+from meshinfer.planning.llama_memory import llama_kv_format
 from meshinfer.system.cpu import thread_count
 from meshinfer.topology.kv_format import KvFormat
 
@@ -77,7 +80,7 @@ class Context:
     def __init__(self, layers: LayerRange, size: ContextSize) -> None:
         self.layers, self.size, self.traits = layers, size, CacheTraits.of(layers)
         with logged_lines() as lines:
-            self._range = RangeContext(layers, _parameters(size))
+            self._range = RangeContext(layers, _parameters(size, _usable_format(layers, size.kv_format)))
         self._pointer: Any = self._range.context
         self._memory: Any = lc.llama_get_memory(self._pointer)
         self.run = self._range.run
@@ -113,15 +116,20 @@ class Context:
         return read == len(state) > 0
 
 
-def _parameters(size: ContextSize) -> Any:
+def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
+    """As the planner has counted it: not all heads can have 8 bits."""
+    return llama_kv_format(card_of(layers.header, ModelId("model"), ""), wanted) if wanted == "q8" else wanted
+
+
+def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     parameters = lc.llama_context_default_params()
     parameters.n_ctx, parameters.n_seq_max = size.cells, size.sequences + size.has_spare_id
     parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
     parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)
     parameters.n_threads = parameters.n_threads_batch = thread_count()
     parameters.kv_unified, parameters.swa_full, parameters.no_perf = True, False, True
-    parameters.type_k = parameters.type_v = _TYPES[size.kv_format]
-    if size.kv_format == "f32":  # flash attention would convert the whole pool to 16 bits in each step
+    parameters.type_k = parameters.type_v = _TYPES[kv_format]
+    if kv_format == "f32":  # flash attention would convert the whole pool to 16 bits in each step
         parameters.flash_attn_type = lc.LLAMA_FLASH_ATTN_TYPE_DISABLED
     return parameters
 

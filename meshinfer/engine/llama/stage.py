@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.base.units import MIB
 from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
@@ -31,6 +30,7 @@ from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSna
 from meshinfer.pipeline.prompt_lookup import MOST_GUESSED
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.planning.llama_memory import llama_host_bytes
 from meshinfer.system.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
@@ -42,11 +42,6 @@ CACHED_SEQUENCES = 32
 """Sequence ids beyond the slots, for models with full attention only. Each costs two rows of logits."""
 _EXPORT_HEADER = struct.Struct("<4I")
 """First and last layer, first and last position; both ranges are half-open."""
-
-
-def llama_host_bytes(pool_bytes: int) -> int:
-    """RAM for replay logs and parked conversations, beside a KV cache pool of this size."""
-    return max(32 * MIB, pool_bytes // 8)
 
 
 @dataclass(frozen=True, slots=True)
