@@ -33,6 +33,7 @@ _ONE_SEQUENCE = ("deepseek4", "deepseek41", "minimax-m3")
 _COMPRESSING = ("deepseek4", "deepseek41")
 """Their compressors have states, although llama.cpp does not call them recurrent."""
 _TYPES = {"f32": lc.GGML_TYPE_F32, "f16": lc.GGML_TYPE_F16, "q8": lc.GGML_TYPE_Q8_0}
+_NEW_CONTEXT = "constructing llama_context"
 _BUFFER = re.compile(r"buffer size = +([\d.]+) MiB")
 
 
@@ -136,7 +137,8 @@ def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
 
 def _buffer_bytes(lines: list[str]) -> int:
     """The log is the only C interface to these sizes. A buffer that is reserved again counts with its last size."""
-    sizes = [(line[: found.start()], float(found[1])) for line in lines if (found := _BUFFER.search(line))]
+    first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)  # earlier ones only probed the graph
+    sizes = [(line[: found.start()], float(found[1])) for line in lines[first:] if (found := _BUFFER.search(line))]
     caches = sum(size for name, size in sizes if "compute" not in name)
     return int(MIB * (caches + sum({name: size for name, size in sizes if "compute" in name}.values())))
 

@@ -38,8 +38,8 @@ from meshinfer.wire.frames import Tensor
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
 
-CACHED_SEQUENCES = 32
-"""Sequence ids beyond the slots, for models with full attention only. Each costs two rows of logits."""
+CACHED_SEQUENCES = 16
+"""Sequence ids beyond the slots, for models with full attention only. Each costs up to five rows of logits."""
 _EXPORT_HEADER = struct.Struct("<4I")
 """First and last layer, first and last position; both ranges are half-open."""
 

@@ -7,11 +7,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
+from meshinfer.base.ids import ModelId, SessionId
+from meshinfer.base.units import MIB
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.planning.llama_memory import LlamaNeeds
+from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline
+from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.tiny_recipes import RECIPES
 from tests.engine.test_conformance import GREEDY, PROMPT, SUBJECTS, WITH_STATE, Model, Pipeline, llama_subject, wanted
@@ -66,15 +72,32 @@ def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkey
     assert cached(pipeline) == [37]
 
 
-def test_draft_tokens_are_dropped_while_another_prompt_is_prefilled(model: Model, monkeypatch: pytest.MonkeyPatch):
-    """The prompt runs between a speculative step and its rollback, and takes the cells that have left a window."""
-    prompts = [PROMPT, prompt_of(1, 400)]
-    texts = [[*prompt, *model.greedy(prompt, 30)] for prompt in prompts]
-    guess_partly_right(monkeypatch, texts)
-    pipeline = Pipeline(model, (), context=256)
-    records = [wanted(number, prompt, 30, GREEDY) for number, prompt in enumerate(prompts, 1)]
-    assert pipeline.run(*records) == [text[-30:] for text in texts]
-    assert sum(step.has_draft_tokens for step in pipeline.steps) > 10
+def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
+    """The prompt takes all cells that have left a window."""
+
+    def logits_after(rejected: list[int]) -> Any:
+        (stage,) = Pipeline(model, ()).stages
+        starts = tuple(SessionStart(number, SessionId(str(number)), "origin", 1, 0, 9, (), GREEDY) for number in (1, 2))
+
+        def run(session: int, position: int, tokens: list[int], **options: Any) -> Any:
+            control = StepControl(cache=session, rows=((session, position, len(tokens)),), **options)
+            return stage.run(control, stage.token_array([tokens]))
+
+        run(1, 0, PROMPT, started=starts)
+        run(1, 40, [1, 2, *rejected], samples=True)
+        run(2, 0, prompt_of(1, 400))
+        trims = (CacheOperation("trim", 1, rows=(len(rejected),)),) if rejected else ()
+        return run(1, 42, [3], samples=True, operations=trims)
+
+    np.testing.assert_allclose(logits_after([9] * 8), logits_after([]), atol=1e-4)
+
+
+def test_a_stage_takes_the_memory_that_is_planned(model: Model):
+    card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
+    needs = LlamaNeeds(card, 4096, 4, 8, "f32", snapshots=4)
+    for stage, (start, end) in zip(Pipeline(model, (2,), context=4096).stages, [(0, 2), (2, 6)], strict=True):
+        most = stage.read_memory().active + (stage.sessions.bytes_beside_pool or 0) + stage.sessions.snapshot_bytes
+        assert most == pytest.approx(needs.on_cpu(start, end, NO_OFFLOAD).total, abs=4 * MIB)
 
 
 @pytest.mark.parametrize("context", [32, 256])
@@ -133,10 +156,26 @@ def test_conversations_in_a_small_pool_get_the_right_tokens(model: Model, seed: 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "recipe",
-    ["gpt-oss", "llama4", "gemma4+e4b", "mamba2", "rwkv7", "lfm2", "nemotron_h_moe", "deepseek2", "deepseek32", "deepseek4", "deepseek41", "minimax-m3", "qwen4exp", "glm5-next", "inkling2_loop"],
+    [
+        "gpt-oss",
+        "llama4",
+        "gemma4+e4b",
+        "mamba2",
+        "rwkv7",
+        "lfm2",
+        "nemotron_h_moe",
+        "deepseek2",
+        "deepseek32",
+        "deepseek4",
+        "deepseek41",
+        "minimax-m3",
+        "qwen4exp",
+        "glm5-next",
+        "inkling2_loop",
+    ],
 )
 def test_every_kind_of_cache_serves_conversations(recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    layers = RECIPES[recipe].layers
-    subject = llama_subject(recipe)
-    model = Model(subject, write_gguf_model(recipe, tmp_path), layers)
+    # Two random indexer heads often score 0, and llama.cpp breaks such ties by the order of its cells.
+    keys = {"attention.indexer.top_k": 512} if recipe == "deepseek32" else {}
+    model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path, keys=keys), RECIPES[recipe].layers)
     converse(model, 1, monkeypatch, cuts=())
