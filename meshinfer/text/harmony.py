@@ -20,7 +20,7 @@ from meshinfer.text.tool_calls.formats import HARMONY, CallFormat
 from meshinfer.text.tool_calls.parser import Definitions, ToolCall, arguments_text, parse_calls
 
 _MESSAGE, _START, _CHANNEL = "<|message|>", "<|start|>", "<|channel|>"
-_ENDS = ("<|end|>", "<|eom|>")
+MESSAGE_ENDS = ("<|end|>", "<|eom|>")
 _RECIPIENT = re.compile(r"to=([^\s<]+)")
 _VISIBLE_RECIPIENTS = ("user", "commentary")
 _FUNCTIONS = "functions."
@@ -28,7 +28,7 @@ _FUNCTIONS = "functions."
 
 def answers_in_channels(has_token: Callable[[str], bool]) -> bool:
     """Whether a model with this vocabulary responds in several messages."""
-    return has_token(_MESSAGE) and has_token(_START) and any(map(has_token, _ENDS))
+    return has_token(_MESSAGE) and has_token(_START) and any(map(has_token, MESSAGE_ENDS))
 
 
 class ChannelParts:
@@ -51,12 +51,12 @@ class ChannelParts:
     def push(self, piece: AnswerPiece) -> list[AnswerPart]:
         """The parts that `piece` completes."""
         raw = piece.raw
-        is_marker = raw in (_MESSAGE, _START, _CHANNEL, *_ENDS)
+        is_marker = raw in (_MESSAGE, _START, _CHANNEL, *MESSAGE_ENDS)
         if self._is_first and (start := raw.strip()):
             self._is_first = False
             if not is_marker and not start.startswith("to="[: len(start)]):
                 self._state = "content"  # a prompt or a small model may leave out the header
-        if raw in (_START, *_ENDS):
+        if raw in (_START, *MESSAGE_ENDS):
             out = self._call(is_complete=True) if self._state == "call" else []
             self._state, self._header = "header", ""
             self._buffer.take_all()

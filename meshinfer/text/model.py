@@ -45,7 +45,7 @@ from meshinfer.text.encoding import ANCHOR, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
-from meshinfer.text.harmony import answers_in_channels
+from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
@@ -98,14 +98,16 @@ class TextModel(TextSide):
             self._tokenizer = GuardedTokenizer(tokenizer, named_tokens, secret)
         else:
             self._tokenizer = tokenizer
-        self.stop_token_ids = tuple(stop_token_ids)[:MAX_STOP_TOKEN_IDS]
         vocabulary = _Vocabulary(self._tokenizer)
+        self.answers_in_channels = answers_in_channels(vocabulary.__contains__)
+        # Earlier releases stored these as ends of gpt-oss's completions, which then stopped after the reasoning.
+        inner = [self._tokenizer.token_to_id(name) for name in MESSAGE_ENDS] if self.answers_in_channels else []
+        self.stop_token_ids = tuple(each for each in stop_token_ids if each not in inner)[:MAX_STOP_TOKEN_IDS]
         ends = [vocabulary[name] for name in stop_names(infill_form(vocabulary)) if name in vocabulary]
         self.infill_stop_ids = tuple(dict.fromkeys([*ends, *self.stop_token_ids]))[:MAX_STOP_TOKEN_IDS] if ends else ()
         self._cached_breaker_bits = lru_cache(maxsize=8)(self._breaker_bits)  # a search takes up to a second
         self.max_context_tokens = max_context_tokens
         self.vocab_size = self._tokenizer.size
-        self.answers_in_channels = answers_in_channels(vocabulary.__contains__)
         self.has_chat_template = template is not None
         self.usual_sampling = usual_sampling or {}
         self._template = template

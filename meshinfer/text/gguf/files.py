@@ -24,6 +24,7 @@ from meshinfer.system.files import sync
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_convertible, tokenizer_of
+from meshinfer.text.harmony import MESSAGE_ENDS
 
 NEEDS_LLAMA = "needs_llama"
 """A key of tokenizer_config.json: tokenizer.json has no vocabulary."""
@@ -35,8 +36,6 @@ _ENDS_OF_TURN = frozenset((
     "<|eot|>", "<|eom|>", "<EOT>", "_<EOT>", "< EOT >", "<|END_OF_TURN_TOKEN|>", "<end_of_utterance>",
 ))  # fmt: skip
 """Control tokens that end a completion too, because many files name only one end."""
-_ENDS_OF_MESSAGE = ("<|end|>", "<|eom|>")
-"""In a vocabulary with `<|message|>` or `<|flush|>`, a completion has several messages and continues after these."""
 
 _SAMPLING = {"temp": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p"}
 _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
@@ -134,7 +133,9 @@ def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) 
     bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
     others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
     if any(sign in metadata["tokenizer.ggml.tokens"] for sign in ("<|message|>", "<|flush|>")):
-        others = [index for index in others if index not in map(control.get, _ENDS_OF_MESSAGE)]
+        others = [
+            index for index in others if index not in map(control.get, MESSAGE_ENDS)
+        ]  # several messages follow each other
     ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
     suggested = {name: metadata.get(f"general.sampling.{key}") for key, name in _SAMPLING.items()}
     # The file contains a float32: 0.949999988 stands for 0.95.

@@ -192,3 +192,10 @@ def test_a_template_that_demands_reasoning_gets_an_empty_one() -> None:
         "{% for m in messages %}{{ m.reasoning_content + ':' if m.role == 'assistant' }}{{ m.content }}{% endfor %}"
     )
     assert prompt_of(source, [*QUESTION, {"role": "assistant", "content": "A"}, *QUESTION]) == "Q:AQ"
+
+
+def test_the_end_of_a_message_does_not_end_a_completion_in_channels() -> None:
+    tokenizer = tiny_tokenizer()
+    tokenizer.add_special_tokens(list(MUSE))
+    ends = [tokenizer.get_vocab()[name] for name in ("<|eom|>", "<|im_end|>")]
+    assert TextModel(tokenizer, None, {}, ends, None, "secret").stop_token_ids == (ends[1],)
