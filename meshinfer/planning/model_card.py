@@ -81,8 +81,6 @@ class LayerCard:
     """Heads of a state that is a matrix for each of them."""
     mapped_bytes: Count = 0
     """N-gram tables that stay on the disk. They are fetched with the layer, but are not in `weights`."""
-    placeholders: Annotated[tuple[Count, ...], sized(0, 1024)] = ()
-    """Layers whose caches a stage of llama.cpp that begins here may allocate besides its own (`engine.llama.slices`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +106,9 @@ class EngineCard:
     """Why it has no cut points, as a clause that can follow "because". Empty if it has some."""
     cache_per_sequence: bool = False
     """Whether each sequence has a KV cache of the whole pool's size (DeepSeek-V4 in llama.cpp), instead of a share of one."""
+    placeholders: Annotated[tuple[Annotated[tuple[Count, ...], sized(0, 1024)], ...], sized(0, 1024)] = ()
+    """By a stage's first layer: the layers whose caches it may allocate besides its own, unless it has the whole model
+    (`engine.llama.slices`). Empty if no stage does."""
 
 
 @dataclass(frozen=True, slots=True)

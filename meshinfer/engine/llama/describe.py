@@ -10,6 +10,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, replace
+from itertools import combinations
 from math import prod
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from meshinfer.engine.llama.layer_shapes import (
     layer_shapes,
     number,
 )
+from meshinfer.engine.llama.slices import Role, stage_layers
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, kind_of, read_model_header, stored_gguf
@@ -66,12 +68,7 @@ def describe(
 ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
     """As `Engine.describe`, for llama.cpp alone. Raises the errors of `check_runs`."""
     header = check_runs(directory, model_id)
-    try:
-        card = card_of(header, model_id, digest or digest_of(directory, stored_gguf(directory)))
-    except (TypeError, IndexError) as error:  # an array where a number belongs, or one that is too short
-        raise CorruptModel(
-            f"{model_id} has invalid metadata: {error}", do="take another GGUF file of the model"
-        ) from error
+    card = card_of(header, model_id, digest or digest_of(directory, stored_gguf(directory)))
     uses = {(each.file.name, name): TensorUse(cuts.tensor_use(header, name)) for name, each in header.tensors.items()}
     return card, uses
 
@@ -81,12 +78,33 @@ def engine_card(header: GgufHeader) -> EngineCard:
     points, why_whole = cuts.legal_cuts(header), cuts.whole_reason(header)
     if points and (reason := _NOT_SHOWN.get(VERDICTS.get(header.architecture, "untested"))):
         points, why_whole = (), reason.format(header.architecture)
-    return EngineCard(LLAMA_ENGINE, points, why_whole, cache_per_sequence=has_cache_per_sequence(header))
+    return EngineCard(LLAMA_ENGINE, points, why_whole, has_cache_per_sequence(header), _placeholders(header, points))
+
+
+def _placeholders(header: GgufHeader, points: Sequence[int]) -> tuple[tuple[int, ...], ...]:
+    """See `EngineCard.placeholders`. A stage's end matters too, so each start gets the most that any end needs."""
+    count = cuts.layer_count(header)
+    most = [Counter[int]() for _ in range(count)]
+    for start, end in combinations((0, *points, count), 2):
+        if end - start < count:
+            layers = stage_layers(header, start, end)
+            further = Counter(layer.original for layer in layers if layer.role is not Role.OWN)
+            most[start] = max(most[start], further, key=Counter[int].total)
+    return tuple(tuple(sorted(each.elements())) for each in most) if any(most) else ()
 
 
 def card_of(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
     """The card of a model that llama.cpp can serve. Raises CorruptModel if the header lacks what every model has."""
     _check_complete(header, model_id)
+    try:
+        return _card(header, model_id, digest)
+    except (TypeError, IndexError) as error:  # an array where a number belongs, or one that is too short
+        raise CorruptModel(
+            f"{model_id} has invalid metadata: {error}", do="take another GGUF file of the model"
+        ) from error
+
+
+def _card(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
     count, engine = cuts.layer_count(header), engine_card(header)
     mapped = header.tensors.get(cuts.NGRAM_TABLE)
     groups: defaultdict[int, list[GgufTensor]] = defaultdict(list)

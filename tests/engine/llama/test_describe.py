@@ -8,7 +8,10 @@ import re
 import struct
 import subprocess
 import sys
+from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +24,14 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.engine.llama import describe as describing
 from meshinfer.engine.llama.describe import card_of, describe
+from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, UNUSED
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.codec import decode, encode
+from tests.engine.llama.architectures import POPULAR
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES, VOCABULARY, WIDTH, WINDOW
 
@@ -47,21 +52,29 @@ def card_for(name: str, directory: Path, **options: Any) -> ModelCard:
     return describe(stored(name, directory, **options).parent, MODEL, "digest")[0]
 
 
-def allocated(file: Path, tokens: int, sequences: int) -> tuple[int, int]:
-    """Bytes of llama.cpp's weights and of its caches in 16 bits, with chunks of 512 tokens."""
-    model_params, params = lc.llama_model_default_params(), lc.llama_context_default_params()
-    model_params.n_gpu_layers = 0
+def context_params(tokens: int, sequences: int) -> Any:
+    params = lc.llama_context_default_params()
     params.n_ctx, params.n_seq_max, params.n_batch, params.n_ubatch = tokens, sequences, 512, 512
     params.kv_unified, params.swa_full, params.n_threads, params.n_threads_batch = True, False, 1, 1
-    model = lc.llama_model_load_from_file(bytes(file), model_params)
+    return params
+
+
+def allocated(layers: LayerRange, tokens: int, sequences: int) -> int:
+    """Bytes of llama.cpp's caches in 16 bits, with chunks of 512 tokens."""
     with logged_lines() as lines:
-        context = lc.llama_init_from_model(model, params)
-    assert context, lines
-    weights = lc.llama_model_size(model)
-    lc.llama_free(context)
-    lc.llama_model_free(model)
-    sizes = (re.search(r"(?<!buffer )size = +([\d.]+) MiB", line) for line in lines)
-    return weights, round(sum(float(size[1]) for size in sizes if size) * MIB)
+        RangeContext(layers, context_params(tokens, sequences)).close()
+    sizes = (re.search(r"(KV|RS|state) buffer size = +([\d.]+) MiB", line) for line in lines)
+    return round(sum(float(size[2]) for size in sizes if size) * MIB)
+
+
+def counted(card: ModelCard, layers: Iterable[int], tokens: int, sequences: int) -> int:
+    """The same, from the card."""
+    total, copies = 0, sequences if card.engines[0].cache_per_sequence else 1
+    for layer in map(card.layers.__getitem__, layers):
+        window = -(-(layer.kv_tokens_limit * sequences + 512) // 256) * 256
+        cells = min(tokens, window) if layer.kv_tokens_limit else tokens
+        total += 2 * layer.kv_elements_per_token * cells * copies + 4 * layer.state_elements * sequences
+    return total
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -69,26 +82,38 @@ def test_a_card_has_the_sizes_that_llama_cpp_allocates(name: str, tmp_path: Path
     file = stored(name, tmp_path, weight_type="Q8_0")
     card, uses = describe(tmp_path, MODEL, "digest")
     parts = (card.embedding, card.head, card.every_stage, *(layer.weights for layer in card.layers))
-    counted = sum(part.packed_bytes + part.float_bytes for part in parts)
-    counted += sum(layer.mapped_bytes for layer in card.layers)
-    counted += sum(
-        each.size_bytes for each in read_header(file).tensors.values() if uses[file.name, each.name] == (UNUSED, 1, 1)
+    weights = sum(part.packed_bytes + part.float_bytes for part in parts)
+    unused = sum(
+        each.size_bytes for each in read_header(file).tensors.values() if uses[file.name, each.name].layer == UNUSED
     )
-    for tokens, sequences in ((16384, 2), (1024, 32)):  # mostly KV cache, and mostly states
-        weights, caches = allocated(file, tokens, sequences)
-        assert counted == weights
-        expected = sequences * card.state_bytes(0, card.layer_count)
-        for layer in card.layers:
-            window = -(-(layer.kv_tokens_limit * sequences + 512) // 256) * 256
-            cells = min(tokens, window) if layer.kv_tokens_limit else tokens
-            expected += (
-                2 * layer.kv_elements_per_token * cells * (sequences if card.engines[0].cache_per_sequence else 1)
-            )
-        rounding = 0.02 if name == "deepseek4" else 0.003  # its card always counts a further block of compressed tokens
-        assert expected == pytest.approx(caches, rel=rounding, abs=0.02 * MIB), (tokens, sequences)
+    with closing(load_range(tmp_path, 0, card.layer_count)) as layers:
+        assert weights + sum(layer.mapped_bytes for layer in card.layers) + unused == lc.llama_model_size(layers.model)
+        for size in ((16384, 2), (1024, 32)):  # mostly KV cache, and mostly states
+            rounding = (
+                0.02 if name.startswith("deepseek4") else 0.003
+            )  # a further block of compressed tokens is counted
+            expected = pytest.approx(allocated(layers, *size), rel=rounding, abs=0.02 * MIB)
+            assert counted(card, range(card.layer_count), *size) == expected, size
     assert card.vocab_size == VOCABULARY
     assert all(layer.flops_per_token for layer in card.layers)
     assert decode(ModelCard, encode(card)) == card
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in RECIPES if name.partition("+")[0] in POPULAR])
+def test_no_stage_allocates_more_caches_than_the_card_says(name: str, tmp_path: Path) -> None:
+    card = card_for(name, tmp_path)
+    points, further = card.cut_points, card.engines[0].placeholders or [()] * card.layer_count
+    stages = {*pairwise(points), *((0, cut) for cut in points), *((cut, card.layer_count) for cut in points)}
+    for start, end in sorted(stages):
+        with closing(load_range(tmp_path, start, end)) as layers:
+            most = counted(card, [*range(start, end), *further[start]], 4096, 2)
+            assert allocated(layers, 4096, 2) <= 1.003 * most + 0.02 * MIB, (start, end)
+
+
+def test_a_card_names_the_placeholders_of_a_stage(tmp_path: Path) -> None:
+    assert card_for("llama", tmp_path).engines[0].placeholders == ()
+    assert [len(each) for each in card_for("inkling2", tmp_path).engines[0].placeholders] == [0, 1, 2, 3, 4, 5]
 
 
 def test_a_card_counts_the_work_of_the_chosen_experts(tmp_path: Path) -> None:
