@@ -72,7 +72,7 @@ class Result:
 def check(name: str, directory: Path) -> Iterator[Result]:
     """Before each part of the check, the result if the process ends in it. The last one is the result."""
     yield Result("fails", "whole")
-    file = tiny_model(name, directory)
+    file = tiny_model(name, directory, weight_type="Q4_0" if "+" in name else "F32")  # quantised weights are repacked
     header, expected = read_header(file), _reference(file)
     count, points = cuts.layer_count(header), cuts.legal_cuts(header)
 

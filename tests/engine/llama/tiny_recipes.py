@@ -6,7 +6,7 @@ Keys lack the architecture's prefix. A function gives one value for each layer.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -110,7 +110,7 @@ NGRAMS = {"ple.ngram_size": 3, "ple.heads_per_ngram": 2, "embedding_length_per_l
 INKLING = MOE | {
     "attention.relative_length": 4, "attention.relative_extent": 16, "attention.qk_clip": 4.0,
     "attention.relative_clip": 1.0, "attention.log_scale_floor": 4, "attention.log_scale_alpha": 0.1,
-    "vocab_size_unpadded": VOCABULARY, "shortconv.l_cache": 4,
+    "vocab_size": VOCABULARY + 32, "vocab_size_unpadded": VOCABULARY, "shortconv.l_cache": 4,
 }  # fmt: skip
 
 _PLAIN = """arcee apertus bitnet chatglm codeshell cogvlm command-r deci ernie4_5 exaone falcon gemma glm4 hunyuan-dense
@@ -140,6 +140,9 @@ RECIPES: dict[str, Recipe] = {
     "nanbeige": Recipe(),
     "nanbeige+loops": Recipe({"num_loops": 2}),
     "granite": Recipe(GRANITE),
+    "graniteswitch": Recipe(GRANITE | {
+        "adapters.count": 2, "adapters.lora_rank": 32, "adapters.token_ids_activate": np.array([10, 11], np.int32),
+        "adapters.token_ids_substitute": np.array([20, 21], np.int32)}),
     "granitemoe": Recipe(GRANITE | MOE),
     "hy_v3": Recipe(SIZED_MOE, lacking=r"blk\.0\..*(exp|gate_inp)|blk\.[1-9]\.ffn_(gate|up|down)\."),
     "k2-horizon": Recipe(DENSE_FIRST | {"attention.value_expert_count": 2, "attention.value_expert_used_count": 1}, 5),
@@ -207,7 +210,8 @@ RECIPES: dict[str, Recipe] = {
         "attention.kv_source_map": [0, 1, 2, 2, 4, 5]}, 6),
     "plm": Recipe(MHA | {"rope.dimension_count": 16, "attention.key_length": 48, "attention.value_length": 32}),
     "xing4_0": Recipe(MLA | DENSE_FIRST, 5),
-    "deepseek4": Recipe(DEEPSEEK4 | {"attention.compress_ratios": [0, 0, 4, 128, 4, 128, 4, 0], "hash_layer_count": 3}, 8),
+    "deepseek4": Recipe(DEEPSEEK4 | {"attention.compress_ratios": lambda layer: 0 if layer < 2 or layer > 6 else 128 if layer % 2 else 4,
+                                     "hash_layer_count": 3}, 8),
     "deepseek41": Recipe(DEEPSEEK4 | NGRAMS | {
         "attention.compress_ratios": [0, 0, 2, 2, 2, 2, 1, 1], "hash_layer_count": 0,
         "attention.kv_source_layers": [2, 4, 6], "attention.indexer.source_layers": [2, 4, 6, 7],
@@ -232,6 +236,8 @@ RECIPES: dict[str, Recipe] = {
     "nemotron_h": Recipe(NEMOTRON, 10),
     "nemotron_h_moe": Recipe(NEMOTRON | SIZED_MOE, 10, lacking="ffn_latent"),
     "nemotron_h_moe+latent": Recipe(NEMOTRON | SIZED_MOE | {"moe_latent_size": 32}, 10),
+    "nemotron_h_moe+mtp": Recipe(NEMOTRON | SIZED_MOE | MTP | {KV_HEADS: [*(int(each == "*") for each in NEMOTRON_LAYERS), 1]},
+                                 10, lacking="ffn_latent"),
     "metis16": Recipe(HEAD_SIZE | MOE | {
         KV_HEADS: every(2, 1, 0), "metis.pass_count": 2, "metis.memory_length": 32, "metis.route_length": 16,
         "attention.pass_lora_rank": 8, "metis.continuation_logit_limit": 4.0}, 8),
@@ -260,3 +266,7 @@ RECIPES: dict[str, Recipe] = {
     "inkling2_loop": Recipe(INKLING | {"loop.start": 2, "loop.end": 6, "loop.count": 3, "loop.gate_rank": 8}, 8),
 }  # fmt: skip
 """By architecture, or `architecture+variant` where real models of one architecture differ in their structure."""
+
+# Their published files have an MTP block after the layers. DeepSeek-V4's may name one without having it.
+for _name in ("deepseek4", "glm5-next", "qwen35moe", "qwen4exp"):
+    RECIPES[f"{_name}+mtp"] = replace(RECIPES[_name], keys={**RECIPES[_name].keys, **MTP})
