@@ -10,7 +10,7 @@ import ctypes
 import importlib
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
@@ -75,7 +75,7 @@ class LlamaTokenizer:
         around = self._call("", add_special=True)
         start = 1 if lc.llama_vocab_get_add_bos(vocabulary) else 0
         self._before, self._after = around[:start], around[start:]
-        self.adds_space = b"".join(map(self._piece, self._call("a"))).startswith(b" ")
+        self.adds_space = b"".join(self._pieces(self._call("a"))).startswith(b" ")
         name = next(iter(self.secret_names), "")
         self._only_first_space = self._call(f"{name}a", parse_special=True)[bool(name) :] != self._call("a")
 
@@ -83,7 +83,7 @@ class LlamaTokenizer:
         return self._ids.get(token)
 
     def token_bytes(self, silent_ids: Collection[int]) -> TokenBytes:
-        return TokenBytes.from_pieces(list(map(self._piece, range(self.size))), silent_ids, self.adds_space)
+        return TokenBytes.from_pieces(self._pieces(range(self.size)), silent_ids, self.adds_space)
 
     def encode(self, text: str, *, add_special: bool = False) -> list[int]:
         ids = self._ids_of(text) if len(text) <= _SHALLOW_CHARS else with_deep_stack(partial(self._ids_of, text))
@@ -134,10 +134,14 @@ class LlamaTokenizer:
                 return ids[:count]
             room = -count
 
-    def _piece(self, token_id: int, room: int = 64) -> bytes:
-        buffer = ctypes.create_string_buffer(room)
-        length = self._lc.llama_token_to_piece(self._vocabulary, token_id, buffer, room, 0, False)
-        return buffer.raw[:length] if length >= 0 else self._piece(token_id, -length)
+    def _pieces(self, token_ids: Iterable[int]) -> list[bytes]:
+        """The bytes of tokens; none for control tokens."""
+        write, buffer, pieces = self._lc.llama_token_to_piece, ctypes.create_string_buffer(64), list[bytes]()
+        for token_id in token_ids:
+            while (length := write(self._vocabulary, token_id, buffer, len(buffer), 0, False)) < 0:
+                buffer = ctypes.create_string_buffer(-length)
+            pieces.append(bytes(buffer[:length]))
+        return pieces
 
 
 def _binding() -> Any:
