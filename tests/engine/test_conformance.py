@@ -114,7 +114,9 @@ def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
     return Model(subject, subject.write_model(tmp_path / "model"))
 
 
-@pytest.fixture(params=[*SUBJECTS, "llama-state", "llama-window"])
+@pytest.fixture(
+    params=[*SUBJECTS, *(pytest.param(name, marks=pytest.mark.slow) for name in ("llama-state", "llama-window"))]
+)
 def any_model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
     """Also with caches that cannot be truncated. MLX's own tests have those for all its families."""
     subject = SUBJECTS.get(request.param) or WITH_STATE[request.param.removesuffix("-state")]

@@ -4,7 +4,8 @@ Rows are never padded, so the scheduler's layout of batches is ignored. Rejected
 
     full attention      the next step of the session truncates its cache
     sliding windows     the cells that the step pushes out of the window stay pinned until the verdict
-    recurrent states    they are saved before the step; after a rejection they are restored, and the accepted tokens run again
+    recurrent states    they are saved before the step; after a rejection they are restored, and the accepted tokens run again,
+                        if possible in one batch with the next step
 
 llama.cpp could keep a state for each draft token instead (`n_rs_seq`). That takes 16 times the memory of all states, and works for
 few architectures.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -40,6 +41,9 @@ from meshinfer.wire.steps import StepControl
 
 CACHED_SEQUENCES = 16
 """Sequence ids beyond the slots, for models with full attention only. Each costs up to five rows of logits."""
+_MOST_REPEATED = 4
+"""Accepted tokens that may join a speculative step. They run once more after each further rejection, and on a CPU four tokens
+take about as long as a step of their own."""
 _EXPORT_HEADER = struct.Struct("<4I")
 """First and last layer, first and last position; both ranges are half-open."""
 
@@ -51,7 +55,12 @@ class _Verification:
     control: StepControl
     before: StateSnapshot | None
     tokens: Array
+    """Those that have run since `before`."""
     hidden: Array | None
+
+    def without(self, count: int) -> _Verification:
+        hidden = None if self.hidden is None else self.hidden[:, :-count]
+        return replace(self, tokens=self.tokens[:, :-count], hidden=hidden)
 
 
 class LlamaStage(PipelineStage):
@@ -63,6 +72,8 @@ class LlamaStage(PipelineStage):
         self._kv_format: KvFormat = placement.kv_format
         self._running: dict[int, KvSequence] = {}
         self._verification: _Verification | None = None
+        self._accepted: _Verification | None = None
+        """Between a rollback and the step that has brought it: the tokens that its session's cache still lacks."""
         self._peak_bytes = 0
         self.vocab_size, self.sampler = layers.vocab_size, NumpySampler()
         self.inputs = (Activations(("batch", "length", layers.input_width)),) if layers.input_width else ()
@@ -163,7 +174,9 @@ class LlamaStage(PipelineStage):
         cache.shorten(0)
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
-        caches = [self._cache_of(number, position) for number, position, _ in control.rows]
+        accepted, self._accepted = self._accepted, None
+        repeated = accepted.tokens.shape[1] if accepted else 0
+        caches = [self._cache_of(number, position - repeated) for number, position, _ in control.rows]
         if len(set(caches)) < len(caches):
             raise ProtocolError(f"rows {control.rows}", expected="one for each session")
         hidden = carried[0] if carried else None
@@ -171,11 +184,16 @@ class LlamaStage(PipelineStage):
             self._confirm()
         if any(count != tokens.shape[1] for _, _, count in control.rows):
             return self._run_padded(control, caches, tokens, hidden)
+        if accepted:
+            tokens = np.concatenate((accepted.tokens, tokens), axis=1)
+            hidden = None if accepted.hidden is None or hidden is None else np.concatenate((accepted.hidden, hidden), 1)
         if control.has_draft_tokens:
-            self._begin_verification(control, caches[0], tokens, hidden)
+            self._begin_verification(_Verification(control, accepted.before if accepted else None, tokens, hidden))
         logits = "all" if control.has_draft_tokens else "last" if control.samples else "none"
         results = self._table.run(caches, tokens, hidden, logits)
-        return (results,) if self.outputs else results if control.samples else None
+        if self.outputs:
+            return (results[:, repeated:],)
+        return results[repeated:] if control.has_draft_tokens else results if control.samples else None
 
     def _run_padded(
         self, control: StepControl, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None
@@ -208,39 +226,44 @@ class LlamaStage(PipelineStage):
 
     # --- rollback -------------------------------------------------------------------------------
 
-    def _begin_verification(self, control: StepControl, cache: KvSequence, tokens: Array, hidden: Array | None) -> None:
-        if tokens.shape[1] > 1 + MOST_GUESSED:
-            raise ProtocolError(f"{tokens.shape[1] - 1} draft tokens", expected=f"at most {MOST_GUESSED}")
+    def _begin_verification(self, step: _Verification) -> None:
+        if step.tokens.shape[1] > 1 + MOST_GUESSED:
+            raise ProtocolError(f"{step.tokens.shape[1] - 1} draft tokens", expected=f"at most {MOST_GUESSED}")
         if self.is_truncatable:
             return
         self._confirm()
+        cache = self._running[step.control.rows[0][0]]
         if self._table.context.size.has_spare_id:
             self._table.prepare([cache], 0)
             self._table.pin_window(cache)
-            self._verification = _Verification(control, None, tokens, None)
+            self._verification = step
         else:  # the inputs may lie in a buffer that the next frame overwrites
-            kept = None if hidden is None else hidden.copy()
-            self._verification = _Verification(control, self._table.snapshot(cache), tokens.copy(), kept)
+            before, hidden = (
+                step.before or self._table.snapshot(cache),
+                None if step.hidden is None else step.hidden.copy(),
+            )
+            self._verification = _Verification(step.control, before, step.tokens.copy(), hidden)
 
     def _confirm(self) -> None:
         self._verification = None
         self._table.pin_window(None)
 
-    def _roll_back(self, count: int, lengths: dict[int, int]) -> None:
-        """Drop the last `count` tokens of the latest speculative step."""
+    def _roll_back(self, count: int, lengths: dict[int, int], following: StepControl | None = None) -> None:
+        """Drop the last `count` tokens of the latest speculative step. `following` is the step that runs next."""
         step = self._verification
         assert step is not None
         ((session, position, length),) = step.control.rows
         if not 0 < count < length or session not in self._running:
             raise ProtocolError(f"a rollback of {count} tokens", expected=f"1 to {length - 1} of a running session")
-        cache, kept = self._running[session], length - count
+        cache, end, accepted = self._running[session], position + length - count, step.without(count)
         if step.before is None:
-            self._table.go_back(cache, position + kept)
+            self._table.go_back(cache, end)
         else:
             step.before.restore(cache)
-            self._table.run(
-                [cache], step.tokens[:, :kept], None if step.hidden is None else step.hidden[:, :kept], "none"
-            )
+            if following and _can_take(following, session, end, accepted.tokens.shape[1]):
+                self._accepted = accepted
+            else:
+                self._table.run([cache], accepted.tokens, accepted.hidden, "none")
         self._confirm()
         if session in lengths:
             lengths[session] -= count
@@ -278,7 +301,7 @@ class LlamaStage(PipelineStage):
             if operation.kind == "trim":
                 if not is_affected or len(operation.rows) != 1:
                     raise ProtocolError("a rollback", expected="it directly after a speculative step of one session")
-                self._roll_back(operation.rows[0], lengths)
+                self._roll_back(operation.rows[0], lengths, control)
             elif is_affected:
                 self._confirm()
         return self._detach({number: lengths[number] for number in keep}, control.ended)
@@ -288,6 +311,7 @@ class LlamaStage(PipelineStage):
         if self._verification and lengths:
             self._roll_back(self._verification.control.rows[0][2] - 1, lengths)
         self._confirm()
+        self._accepted = None
         return self._detach(lengths, list(self._running))
 
     def _detach(self, kept_lengths: Mapping[int, int], sessions: Sequence[int]) -> dict[int, KvSequence]:
@@ -325,3 +349,10 @@ class LlamaStage(PipelineStage):
                 f"a KV cache of {len(data)} bytes",
                 expected="one of layers {} to {} from position {}, in this stage's format".format(*expected),
             )
+
+
+def _can_take(control: StepControl, session: int, position: int, repeated: int) -> bool:
+    """Whether this step continues only that session, and has room for its last `repeated` tokens in front of its own."""
+    if not control.samples or control.parts or [row[:2] for row in control.rows] != [(session, position)]:
+        return False
+    return not control.has_draft_tokens or repeated <= min(_MOST_REPEATED, 1 + MOST_GUESSED - control.rows[0][2])
