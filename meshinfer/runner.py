@@ -204,9 +204,9 @@ class _AgentMessages:
     def handle(self, message: AgentMessage) -> None:
         if isinstance(message, StopRunner):
             self._agent.end_process(0)
-        elif isinstance(message, PrepareEngine) and self._channels is None:
+        elif isinstance(message, PrepareEngine):
             self._first.put(message)
-        elif isinstance(message, PrepareEngine | LoadSeat) == (self._channels is not None):
+        elif isinstance(message, LoadSeat) == (self._channels is not None):
             raise ProtocolError(f"{type(message).__name__} from the agent", expected="one LoadSeat, then the others")
         elif isinstance(message, LoadSeat):
             self._channels = Channels(message.bind_host, self._mailbox)
