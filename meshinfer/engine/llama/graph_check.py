@@ -130,8 +130,11 @@ def _difference(part: _Recording, whole: _Recording, layers: Slice) -> str:
             return f"the use of {key[0].decode()} in layer {key[1]}"
         pairs += zip(anchors[key], expected[key], strict=True)
     seen: set[tuple[int, int]] = set()
+    carried: dict[int, int] = {}
     while pairs:
         ours, theirs = pair = part.origin(pairs[-1][0]), whole.origin(pairs.pop()[1])
+        if ours in part.entries and carried.setdefault(ours, theirs) != theirs:
+            return "the input of a layer"
         if pair in seen or ours in part.entries or (layers.is_first and pair == (part.lookup, whole.lookup)):
             continue
         seen.add(pair)
