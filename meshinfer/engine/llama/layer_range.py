@@ -195,6 +195,8 @@ def _load_file(file: Path, parameters: Any, report: Callable[[float], None]) -> 
             errors.append(error)
         return not errors
 
+    # Mapped weights would count as free memory, and those that are repacked would be resident twice. N-gram tables stay mapped.
+    parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_ON
     parameters.progress_callback = lc.llama_progress_callback(goes_on)
     model = lc.llama_model_load_from_file(str(file).encode(), parameters)
     if errors:

@@ -31,8 +31,6 @@ from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufTensor, GgufValueT
 from meshinfer.system import c_streams
 
 _ALIGNMENT = 32
-_NO_MEMORY_MAP, _NOT_LAZY = 0, 0
-"""Of `llama_load_mode` and `llama_lazy_mode`."""
 _OUTSIDE = (Content.MAPPED, Content.ABSENT)
 
 
@@ -162,7 +160,7 @@ def load_slice(
     overrides = (POINTER * (len(further) + 4))(ctypes.addressof(pattern), ctypes.addressof(outside.type), *further)
     resources.callback(lambda: (outside, pattern, overrides))  # the model keeps pointers to them
     parameters.tensor_buft_overrides = ctypes.addressof(overrides)
-    parameters.load_mode, parameters.lazy_mode, parameters.use_extra_bufts = _NO_MEMORY_MAP, _NOT_LAZY, True
+    parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_OFF
     file = SliceFile(layers, on_read)
     with c_streams.c_stream(file.read, file.read_bytes, file.size_bytes, directory) as stream:
         model = lc.llama_model_load_from_file_ptr(stream, parameters)
