@@ -20,6 +20,7 @@ from importlib import metadata
 from pathlib import Path
 
 from meshinfer.base.units import MIB
+from meshinfer.system.host import NVIDIA, display_vendors
 from meshinfer.system.processes import run_tool
 
 DEVICE_VARIABLE = "MESHINFER_ENGINE_DEVICE"
@@ -33,7 +34,6 @@ LEAST_CAPABILITY = 7.5
 SMI_SECONDS = 30.0
 """nvidia-smi first wakes GPUs that sleep, for about a second each."""
 
-_PCI_DEVICES = Path("/sys/bus/pci/devices")
 _WSL_PROGRAMS = "/usr/lib/wsl/lib"
 """Not on the PATH of services."""
 _LIBRARY = "mlx/lib/libmlx.so"
@@ -182,7 +182,7 @@ def choose_gpus(wanted: Sequence[str] = ()) -> GpuChoice:
     try:
         gpus = list_gpus()
     except NoDriver as error:
-        if is_off or not (build or is_asked_for or _has_card()):
+        if is_off or not (build or is_asked_for or NVIDIA in (display_vendors() or ())):
             return GpuChoice()
         do = f"install NVIDIA's driver {least_driver} or newer, with nvidia-smi, and restart the machine"
         return GpuChoice(unused=(UnusedGpu(f"no NVIDIA GPU can be used: {error}", do),))
@@ -221,13 +221,3 @@ def _obstacle(gpu: Gpu, least_driver: int, *, has_build: bool) -> UnusedGpu | No
     else:
         return None
     return UnusedGpu(f"{gpu} is not used: {why}", do)
-
-
-def _has_card() -> bool:
-    """Whether the PCI bus has a display controller of NVIDIA, which the kernel knows without a driver."""
-    with suppress(OSError):
-        return any(
-            (device / "vendor").read_text().strip() == "0x10de" and (device / "class").read_text().startswith("0x03")
-            for device in _PCI_DEVICES.iterdir()
-        )
-    return False

@@ -41,7 +41,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Install:
 
     monkeypatch.setenv(DEVICE_VARIABLE, "")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setattr(nvidia, "_PCI_DEVICES", tmp_path / "pci")
+    monkeypatch.setattr("meshinfer.system.host._PCI_DEVICES", tmp_path / "pci")
     return fake
 
 
