@@ -30,6 +30,7 @@ import typer
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import agent_url, mesh_model
+from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -43,6 +44,7 @@ from meshinfer.cli.options import (
     KvCacheOption,
     ModelArgument,
     VerboseOption,
+    home_or_default,
     model_or_path,
     time_limit,
 )
@@ -175,14 +177,22 @@ def run(
     model = provide_model(model, url, api_key, home, must_fit=not experts_on_disk)
     dials = Dials(url, api_key, model, max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
-    if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
-        reserve(dials, context, concurrency, kv_cache, engines)
-    if question is None:
-        preload(dials)
-        if only_loads or keep_alive:  # 0 waits for the first response
-            keep_loaded(dials)
-    if not only_loads:
-        _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+    engines = engine_wishes(engine, experts_on_disk)
+
+    def load_and_talk() -> None:
+        if engines or (context, concurrency, kv_cache) != (None, None, None):
+            reserve(dials, context, concurrency, kv_cache, engines)
+        if question is None:
+            preload(dials)
+            if only_loads or keep_alive:  # 0 waits for the first response
+                keep_loaded(dials)
+        if not only_loads:
+            _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+
+    if api:  # the agent may be on another machine
+        load_and_talk()
+    else:
+        offering_extra(load_and_talk, home_or_default(home), api_key)
 
 
 def _format_options(answer_format: str | None) -> dict[str, Any]:

@@ -37,7 +37,7 @@ _USES = {
     VLM: "for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
     LLAMA: "a second engine, for any GGUF file and any GPU",
 }
-_AGENT_LOOKS_SECONDS = 60.0
+_AGENT_LOOKS_SECONDS = 20.0
 """How long to wait until the agent announces a new extra. It polls every 2 s, and first lists the devices of an engine."""
 
 app = App(help="List and install optional libraries for further models.", no_args_is_help=True)
@@ -108,8 +108,9 @@ def await_announcement(extra: str, home: Path, api_key: str) -> None:
         deadline = time.monotonic() + _AGENT_LOOKS_SECONDS
         with suppress(MeshinferError):  # the agent has ended, or wants a key
             own = get(api, api_key, "/node_id")
+            listed = "engines" if extra == LLAMA else "extras"  # an engine is announced once its devices are known
             while (
-                extra not in get(api, api_key, "/topology")["nodes"][own].get("extras", ())
+                extra not in get(api, api_key, "/topology")["nodes"][own].get(listed, ())
                 and time.monotonic() < deadline
             ):
                 time.sleep(0.2)

@@ -139,6 +139,15 @@ def test_a_wheel_that_fails_its_trial_gives_way_to_the_next(index: Index, instal
     assert installed == [Backend.VULKAN]
 
 
+def test_an_installed_build_that_no_longer_loads_is_replaced(index: Index, installed, tmp_path: Path, monkeypatch):
+    installed.append(Backend.CUDA)
+    (tmp_path / "llama_cpp.py").write_text("raise OSError('libcublas.so.13 is missing')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    index.add("vulkan", "vulkan")
+    assert "The installed cuda build is replaced" in run().stderr
+    assert installed == [Backend.CUDA, Backend.VULKAN]
+
+
 def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):
     wheel = index.add("cu130", "cuda")
     whole = wheel.read_bytes()

@@ -41,7 +41,7 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
     Raises:
         MeshinferError: no build works.
     """
-    machine, present = this_machine(), None if compiles else installed_backend()
+    machine, present = this_machine(), None if compiles else _working_backend()
     builds = [build_of(backend, machine)] if backend else builds_for(machine)
     backends = [build.backend for build in builds]
     if present is not None and present in backends:
@@ -60,6 +60,19 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
             f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
         )
     return installed
+
+
+def _working_backend() -> Backend | None:
+    """The installed backend, unless it has stopped working, such as after an update of CUDA."""
+    if (backend := installed_backend()) is not None:
+        try:
+            wheels.try_library(needs_gpu=False)
+        except MeshinferError as error:
+            err.print(
+                printable(f"The installed {backend} build is replaced: {error.what}."), markup=False, soft_wrap=True
+            )
+            return None
+    return backend
 
 
 def install_requirements() -> None:

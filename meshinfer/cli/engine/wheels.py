@@ -243,18 +243,22 @@ def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
         try:
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(scratch, [name for name in archive.namelist() if not name.startswith("lib/")])
-            done = run_tool(
-                [sys.executable, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env=without_secrets() | {"PYTHONPATH": scratch}
-            )
         except zipfile.BadZipFile as error:
             raise MeshinferError(f"{wheel} is damaged: {error}") from error
-        except TimeoutError as error:
-            raise MeshinferError("its library hangs when it is loaded") from error
+        try_library(scratch, needs_gpu=needs_gpu)
+
+
+def try_library(directory: str = "", *, needs_gpu: bool) -> None:
+    """As `try_wheel`, for the package in `directory`, or the installed one."""
+    environment = without_secrets() | ({"PYTHONPATH": directory} if directory else {})
+    try:
+        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env=environment)
+    except TimeoutError as error:
+        raise MeshinferError("its library hangs when it is loaded") from error
     if done.returncode != 0:
-        lines = done.stderr.strip().splitlines() if done.returncode == 1 else []
-        raise MeshinferError(
-            f"its library does not load: {lines[-1].rpartition(chr(39) + ': ')[2][:300] if lines else 'it crashes'}"
-        )
+        last = done.stderr.strip().rpartition("\n")[2] if done.returncode == 1 else ""
+        reason = last.rpartition("': ")[2]  # without the library's temporary path
+        raise MeshinferError(f"its library does not load: {reason[:300] or 'it crashes'}")
     features = set(re.findall(r"(\w+) = 1\b", done.stdout))
     flags = cpu_flags()
     if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
