@@ -371,6 +371,7 @@ RENAMED = {
     "models.sources.peer:ReadChunk": "models.transfer.chunks:ReadChunk",
     "serving.model_files.files:CHUNK_CALL_SECONDS": "models.transfer.chunks:CHUNK_CALL_SECONDS",
     "models.engine_process:SECRET_VARIABLES": "system.processes:SECRET_VARIABLES",
+    "models.sources.hub_address:TAKEN_TYPES": "models.sources.quantisations:TAKEN_TYPES",
     "models.sources:SharingSource": "models.sources.choice:SharingSource",
     "models.sources:Source": "models.sources.choice:Source",
     "models.parts:PieceVerifier": "retired.model_files:PieceVerifier",

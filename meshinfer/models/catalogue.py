@@ -18,7 +18,7 @@ from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.formats.extras import install_command, installed_extras
 from meshinfer.models.ollama_names import LATEST, models_named
 from meshinfer.models.sources.hub_address import repository_of
-from meshinfer.models.sources.quantisations import is_default, split_tag, typed_name
+from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_tags, with_tag
 from meshinfer.models.store import ModelStore
 
 NAMED_MODELS = 8
@@ -105,10 +105,10 @@ def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
     if known := _BY_NAME.get(text.casefold()):
         return known.model_id
     repository, tag = split_tag(text)
-    if is_default(tag) and repository in held:
-        return ModelId(repository)
-    if same := sorted(each for each in held if each.startswith(f"{text}__") and is_default(split_tag(each)[1])):
-        return ModelId(same[0])
+    usual = usual_tags(repository)
+    same = [repository] if tag in usual else [] if tag else [with_tag(repository, each) for each in usual]
+    if found := next((each for each in same if each in held), None):
+        return ModelId(found)
     tagged = models_named(text, (known.model_id for known in KNOWN)) if ":" in text else []
     return tagged[0] if len(tagged) == 1 else parse_model_id(text)
 

@@ -31,11 +31,13 @@ from filelock import FileLock, Timeout
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.digests import sha256_of, verify_download
+from meshinfer.models import engine_jobs
+from meshinfer.models.digests import joint_digest, sha256_of, verify_download
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
 from meshinfer.models.engine_jobs import Describe
 from meshinfer.models.formats import own_code
-from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, stored_name
+from meshinfer.models.formats.filenames import MANIFEST, TOKENIZER, is_stored_weights, stored_name
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.runnable import check_model, model_files, named_files
 from meshinfer.models.manifest import (
     FORMAT,
@@ -401,7 +403,12 @@ class ModelStore:
         pulled = (
             (copy_of.pulled_at_ms, copy_of.repository) if copy_of else (self.pull_time_ms(model_id), repository[:200])
         )
-        info = ModelInfo(describe(staging.files, model_id, watch), tuple(files), *pulled)
+        if describe is engine_jobs.describe and stored_gguf(staging.files):  # saves the engine reading all files again
+            weights = sorted((file.name, file.sha256) for file in files if is_stored_weights(file.name))
+            card = engine_jobs.describe(staging.files, model_id, watch, digest=joint_digest(staging.files, weights))
+        else:
+            card = describe(staging.files, model_id, watch)
+        info = ModelInfo(card, tuple(files), *pulled)
         check_info(info, model_id)
         version = GGUF_FORMAT if has_gguf(info) else FORMAT
         manifest = Manifest(version, f"meshinfer {__version__}", staging.source, info, staging.hub, staging.provenance)

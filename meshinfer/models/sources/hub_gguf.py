@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, NoRoom
+from meshinfer.base.units import MIB
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
 from meshinfer.models.formats.filenames import CONFIG
@@ -21,7 +22,7 @@ from meshinfer.models.sources.quantisations import chosen_files, quantisation_of
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
 
-_MAX_HEADER_BYTES = 256 * 1024**2
+_MAX_HEADER_BYTES = 256 * MIB
 
 
 def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
@@ -120,5 +121,5 @@ def _missing_bytes(beginning: Path, size_bytes: int) -> int:
     except IncompleteHeader:
         if have >= min(size_bytes, _MAX_HEADER_BYTES):
             raise
-        return 3 * have
+        return min(3 * have, max(4 * MIB, have // 2))  # most headers have 2 to 15 MB
     return 0

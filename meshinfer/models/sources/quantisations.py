@@ -76,10 +76,9 @@ def tag_of_file(repository: str, file: str) -> str:
     return kind if kind and (is_plain or len(repository) + len(stem) > 89) else stem  # an id has up to 96 characters
 
 
-def is_default(tag: str) -> bool:
-    """Whether a tag usually means the same files as no tag. Earlier releases stored these under the repository's id."""
-    kind = quantisation_of(tag)
-    return bool(tag) and gguf_type(kind) in ("", *TAKEN_TYPES)
+def usual_tags(repository: str) -> tuple[str, ...]:
+    """The tags that usually mean the same files as no tag. Earlier releases stored them under the repository's id."""
+    return TAKEN_TYPES if "gpt-oss" in repository.casefold() else TAKEN_TYPES[:1]
 
 
 def same_quantisation(one: str, other: str) -> bool:

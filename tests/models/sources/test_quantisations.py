@@ -71,6 +71,8 @@ def test_ids_with_and_without_the_default_tag_stand_for_each_other() -> None:
     assert parse_model_name("o/a:q4_k_m") == "o/a__Q4_K_M"
     assert parse_model_name("o/a:q4_k_m", ["o/a"]) == "o/a", "as earlier releases stored it"
     assert parse_model_name("o/a", ["o/a__Q4_K_M", "o/a__Q8_0"]) == "o/a__Q4_K_M"
-    assert parse_model_name("o/a:Q8_0", ["o/a"]) == "o/a__Q8_0"
+    assert parse_model_name("o/gpt-oss:mxfp4", ["o/gpt-oss"]) == "o/gpt-oss"
+    for tag in ("Q8_0", "MXFP4", "UD-Q4_K_M", "compact"):
+        assert split_tag(parse_model_name(f"o/a:{tag}", ["o/a"])) == ("o/a", tag)
     assert parse_model_name("o/a", ["o/a__Q8_0"]) == "o/a"
     assert split_tag("o/a__v2") == ("o/a__v2", "")
