@@ -52,6 +52,7 @@ _BY_INDEX = "llama.cpp computes each layer differently depending on its position
 _LOOPS = "each token passes its layers several times"
 _READS_BLOCKS = "each of its layers reads the outputs of all earlier blocks"
 _OBSTACLES = {
+    "graniteswitch": "its first layer chooses the adapters of all others",
     "arwkv7": _READS_FIRST_LAYER, "beam": _BY_INDEX, "hrm_text": _LOOPS, "kimi-k3": _READS_BLOCKS, "kimi-k31": _READS_BLOCKS,
     "limite": _READS_EMBEDDING, "metis16": _LOOPS, "minimax-01": _BY_INDEX, "ricursive": _READS_EMBEDDING,
     "rwkv7": _READS_FIRST_LAYER, "talkie": _READS_EMBEDDING, "zaya1": "each of its routers reads the previous layer's router",
