@@ -151,6 +151,8 @@ class Form:
     title: str
     strategy: Strategy = "pipeline"
     channel: ChannelKind = DIRECT
+    mixes_engines: bool = False
+    """Whether the nodes differ in engines and devices. Only in simulations."""
 
 
 PIPELINE = Form("a pipeline")
@@ -159,6 +161,7 @@ OTHER_FORMS = (
     Form("a tensor group over MLX's ring", "tensor", RING),
     Form("a pipeline over MLX's ring", "pipeline", RING),
 )
+MIXED_ENGINES = Form("a pipeline of mixed engines and devices", mixes_engines=True)
 IN_OTHER_FORMS = (
     "kill first at token k",
     "kill last at prefill",

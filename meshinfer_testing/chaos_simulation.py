@@ -36,6 +36,7 @@ from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
+from meshinfer.testing.machines import as_gguf, with_mixed_engines
 from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, replays
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.certificates import fingerprint
@@ -95,10 +96,18 @@ def play(
     async def main() -> Outcome:
         rng = random.Random(f"{scenario.name} {seed}")  # noqa: S311 - it replays
         model = model_card((8 * MIB,) * 8, tensor_degrees=(scenario.stages,) if form.strategy == "tensor" else ())
+        model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
         others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
         cluster = Cluster(
-            rng, memory_bytes=NODE_BYTES, speed=SPEED, clocks=clocks, model=model, others=others, mlx_channels=channels
+            rng,
+            memory_bytes=NODE_BYTES,
+            speed=SPEED,
+            clocks=clocks,
+            model=model,
+            others=others,
+            mlx_channels=channels,
+            equip=with_mixed_engines if form.mixes_engines else lambda card: card,
         )
         cluster.network.tell = tell
         async with cluster.running(scenario.nodes):

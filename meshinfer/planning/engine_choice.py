@@ -11,12 +11,18 @@ from dataclasses import replace
 
 from meshinfer.planning import engine_texts
 from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.engines import BOTH, free_for
 from meshinfer.planning.measured import has_device_speeds, has_speeds
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pipelines import MAX_PLANS
 from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.pool_sizes import fits_in_order
 from meshinfer.planning.stage_speeds import layer_runs
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
 
 
 def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
@@ -73,17 +79,35 @@ def is_measured(topology: Topology, placement: Placement) -> bool:
     return True
 
 
-def as_if_llama_everywhere(topology: Topology) -> Topology:
-    """`topology` after `meshinfer engine install` on every node, with the CPUs only. The same object if all have it."""
-    if all(LLAMA_ENGINE in node.extras for node in topology.nodes):
-        return topology
-    cards = (
-        node
-        if LLAMA_ENGINE in node.extras
-        else replace(node, engines=(*node.engines, LLAMA_ENGINE), extras=(*node.extras, LLAMA_ENGINE))
-        for node in topology.nodes
-    )
-    return Topology.of(cards, topology.links)
+def with_disk_advice(
+    refused: Preview,
+    topology: Topology,
+    nodes: Sequence[NodeCard],
+    card: ModelCard,
+    workload: Workload,
+    constraints: Constraints,
+    prefill_chunk_tokens: int,
+) -> Preview:
+    """The refusal of a mixture of experts, with the advice to leave experts on the disk if it would then fit on `nodes`."""
+    if refused.refusals[0].constraint not in {"memory", "cut"} or constraints.engine == DEFAULT_ENGINE:
+        return refused
+    kv_format = DEFAULT_KV_FORMAT if constraints.kv_cache in ("", "auto") else constraints.kv_cache
+    terms = prefill_chunk_tokens, kv_format, replace(constraints, disk_experts="now")
+
+    def fits_on(among: Sequence[NodeCard]) -> bool:
+        return fits_in_order(card, workload.context_tokens, workload.concurrency, among, *terms)
+
+    staying = sorted((node for node in nodes if not node.takes_nothing), key=lambda node: -free_for(node, card))
+    if fits_on(staying):
+        return with_advice(refused, "" if constraints.disk_experts else engine_texts.disk_would_help(card))
+    lacking = [node.node_id for node in staying if node.reads_gguf and LLAMA_ENGINE not in node.extras]
+    installed = [
+        replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
+        for node in staying
+    ]
+    if lacking and fits_on(installed):
+        return with_advice(refused, engine_texts.disk_needs_llama(topology, lacking))
+    return refused
 
 
 def with_advice(refused: Preview, advice: str) -> Preview:

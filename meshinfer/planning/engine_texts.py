@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, cut_points, engines_of
 from meshinfer.planning.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
@@ -140,19 +141,16 @@ def experts_on_disk(topology: Topology, plan: Plan, tokens_per_second_in_ram: fl
     )[:512]
 
 
-def disk_would_help(on_disk: Plan) -> str:
+def disk_would_help(card: ModelCard) -> str:
     """Advice for a model that fits only with experts on the disk."""
-    return f"It would run with --experts-on-disk. Then {on_disk.on_disk}"
+    return f"It would run with --experts-on-disk: `meshinfer plan {card.model_id} --experts-on-disk` says how fast."
 
 
-def disk_needs_llama(topology: Topology, on_disk: Plan) -> str:
-    """The same if nodes have to install llama.cpp first."""
-    seats = on_disk.placement.seats
-    lacking = [
-        seat.node_id for seat in seats if seat.engine and LLAMA_ENGINE not in topology.by_id[seat.node_id].extras
-    ]
-    where = f" on {names(topology, lacking)}" if lacking else ""
-    return f"It would run slowly with --experts-on-disk, after `meshinfer engine install`{where}."
+def disk_needs_llama(topology: Topology, lacking: Sequence[NodeId]) -> str:
+    """The same if these nodes have to install llama.cpp first."""
+    return (
+        f"It would run slowly with --experts-on-disk, after `meshinfer engine install` on {names(topology, lacking)}."
+    )
 
 
 def runs_whole(card: ModelCard, why: str) -> str:

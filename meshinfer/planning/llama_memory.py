@@ -31,8 +31,10 @@ MAX_SLOTS = 255
 """A context has at most 256 sequences, and the engine needs a spare one."""
 GPU_CONTEXT_BYTES = 300 * MIB
 """An estimate for the driver's context and kernels on a discrete GPU."""
-SPARE_LOGIT_ROWS = 32
+SPARE_LOGIT_ROWS = 16
 """Rows of logits beyond one for each slot, for draft tokens."""
+LAST_STAGE_LOGITS = 4
+"""Copies of the logits in the RAM of a last stage that gets hidden states: llama.cpp's output buffer is that much larger."""
 _FLOAT_BYTES = 4
 
 
@@ -86,7 +88,10 @@ class LlamaNeeds:
     ) -> None:
         self.card = card
         self.kv_format: KvFormat = llama_kv_format(card, kv_format)
-        self._slots, self._snapshots, self._chunk = concurrency, snapshots, prefill_chunk_tokens
+        self._snapshots, self._chunk = snapshots, prefill_chunk_tokens
+        engine = card.on_engine(LLAMA_ENGINE)
+        # If every sequence would get a whole pool, the engine runs one session at a time.
+        self._slots = 1 if engine and engine.cache_per_sequence else concurrency
         self._pool_tokens = _padded(context_tokens * concurrency)
         sizes = {layer: self._sizes(layer) for layer in dict.fromkeys(card.layers)}
         dense, self.experts, self._kv, self._states, self._snapshot = (
@@ -116,9 +121,6 @@ class LlamaNeeds:
         window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._pool_tokens
         if window:
             tokens = min(tokens, _padded(window * (self._slots + 1) + self._chunk))
-        if (engine := self.card.on_engine(LLAMA_ENGINE)) and engine.cache_per_sequence:
-            tokens = min(self._pool_tokens, _padded(window + self._chunk)) if window else tokens
-            tokens *= self._slots + 1
         state = layer.state_elements * STATE_ELEMENT_BYTES
         kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
         return weights - experts, experts, kv, (self._slots + 1) * state, snapshot
@@ -161,8 +163,8 @@ class LlamaNeeds:
         card = self.card
         weights = _stored(card.every_stage) + (_stored(card.embedding) if start == 0 else 0)
         cache = llama_host_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
-        has_vocabulary = start == 0 or end == card.layer_count
-        return DeviceBytes(weights, cache, self._compute + (self._logits if has_vocabulary else 0))
+        logits = 1 if start == 0 else LAST_STAGE_LOGITS if end == card.layer_count else 0
+        return DeviceBytes(weights, cache, self._compute + logits * self._logits)
 
     def on_cpu(self, start: int, end: int, offload: Offload) -> DeviceBytes:
         """All that the RAM holds for the seat, besides the runner and the layers of GPUs that share it."""

@@ -68,8 +68,9 @@ class Offloads:
         """The offload that fills these GPUs, and whether the rest fits."""
         needs, layers, ram = self._needs, end - start, self._ram
         free = dict(self._free)
+        anyway = needs.in_ram_anyway(start, end).total
         if ram is not None:
-            free[ram] -= needs.in_ram_anyway(start, end).total + (needs.page_cache_bytes if uses_disk else 0)
+            free[ram] -= anyway + (needs.page_cache_bytes if uses_disk else 0)
         shares, left = self._on_gpus(start, end, gpus, free, 0, has_cpu_work=False)
         offload = Offload(shares)
         if offload.gpu_layers == layers or ram is None:
@@ -83,7 +84,7 @@ class Offloads:
         shares, left = self._on_gpus(start, end, gpus, free, moved)
         cpu_layers = layers - sum(each.layers for each in shares)
         offload = Offload(shares, moved if moved > cpu_layers else 0)
-        left[ram] -= needs.on_cpu(start, end, offload).total - needs.in_ram_anyway(start, end).total
+        left[ram] -= needs.on_cpu(start, end, offload).total - anyway
         if uses_disk and left[ram] < 0:
             most = start + max(moved, cpu_layers)
             on_disk = bisect_left(needs.experts, needs.experts[start] - left[ram], start, most)

@@ -43,7 +43,7 @@ from typing import get_args
 from meshinfer.planning import engine_texts, preview_texts
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
-from meshinfer.planning.engine_choice import as_if_llama_everywhere, best_engines, with_advice
+from meshinfer.planning.engine_choice import best_engines, with_advice, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, Engines, combinations, engines_of, engines_on, on_engines
 from meshinfer.planning.groups import groups
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, with_usable
@@ -133,18 +133,24 @@ def plan(
     if constraints.activations == "auto":
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
-    terms = may_fetch, prefill_chunk_tokens, running
-    search = partial(_with_best_engines, card, workload, *terms)
-    return _on_disk_if_needed(search, _limited(topology, constraints), card, constraints)
+    topology = _limited(topology, constraints)
+    search = partial(_with_best_engines, topology, card, workload, may_fetch, prefill_chunk_tokens, running)
+    in_memory = search(replace(constraints, disk_experts=constraints.disk_experts and "last"))
+    if in_memory.plans or LLAMA_ENGINE not in engines_of(card) or not any(layer.experts for layer in card.layers):
+        return in_memory
+    if constraints.disk_experts == "now" and (on_disk := search(constraints)).plans:
+        return on_disk
+    allowed = _allowed(topology, constraints)
+    return with_disk_advice(in_memory, topology, allowed, card, workload, constraints, prefill_chunk_tokens)
 
 
 def _with_best_engines(
+    topology: Topology,
     card: ModelCard,
     workload: Workload,
     may_fetch: bool,
     prefill_chunk_tokens: int,
     running: Placement | None,
-    topology: Topology,
     constraints: Constraints,
 ) -> Preview:
     """`plan` for one KV format and one encoding of activations."""
@@ -159,26 +165,6 @@ def _with_best_engines(
     terms = workload, constraints, may_fetch, prefill_chunk_tokens, running
     previews = [_with_head_if_worth_it(topology, on_engines(card, each), (*terms, each)) for each in tried]
     return best_engines(topology, previews)
-
-
-def _on_disk_if_needed(
-    search: Callable[[Topology, Constraints], Preview], topology: Topology, card: ModelCard, constraints: Constraints
-) -> Preview:
-    """The plans with all weights in memory. If there are none: those with experts on the disk, or a hint at them."""
-    in_memory = search(topology, replace(constraints, disk_experts=constraints.disk_experts and "last"))
-    can_help = LLAMA_ENGINE in engines_of(card) and any(layer.experts for layer in card.layers)
-    if in_memory.plans or not can_help or constraints.disk_experts == "last":
-        return in_memory
-    on_disk = search(topology, replace(constraints, disk_experts="now"))
-    if constraints.disk_experts and on_disk.plans:
-        return on_disk
-    if on_disk.plans:
-        return with_advice(in_memory, engine_texts.disk_would_help(on_disk.plans[0]))
-    installed = as_if_llama_everywhere(topology)
-    found = () if installed is topology else search(installed, replace(constraints, disk_experts="now")).plans
-    if found and found[0].on_disk:
-        return with_advice(in_memory, engine_texts.disk_needs_llama(topology, found[0]))
-    return in_memory
 
 
 def _with_head_if_worth_it(topology: Topology, card: ModelCard, terms: _SearchTerms) -> Preview:
@@ -294,6 +280,14 @@ def _limited(topology: Topology, constraints: Constraints) -> Topology:
     return Topology.of(map(limited, topology.nodes), topology.links)
 
 
+def _allowed(topology: Topology, constraints: Constraints) -> list[NodeCard]:
+    return [
+        node
+        for node in topology.nodes
+        if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
+    ]
+
+
 def _eligible(
     topology: Topology, card: ModelCard, constraints: Constraints, may_fetch: bool, engines: Engines
 ) -> tuple[list[NodeCard], list[Refusal]]:
@@ -309,11 +303,7 @@ def _eligible(
     if absent:
         refusals.append(preview_texts.refusal("nodes", preview_texts.not_alive(topology, absent), absent))
 
-    allowed = [
-        node
-        for node in topology.nodes
-        if (not constraints.nodes or node.node_id in constraints.nodes) and node.node_id not in constraints.exclude
-    ]
+    allowed = _allowed(topology, constraints)
     able = [node for node in allowed if engines_on(node, card, engines)]
     staying = [node for node in able if not node.takes_nothing]
     without = [node for node in staying if not may_fetch and not holds(node, card)]

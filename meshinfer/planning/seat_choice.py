@@ -16,10 +16,10 @@ is. So the node becomes several hosts, its *levels*: each holds more blocks than
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
 from math import sqrt
 
@@ -160,7 +160,10 @@ class NodeEngines:
         end = 0
         for start in range(last + 1):
             end = max(end, start, self._mlx.latest[start] if self._mlx else 0)
-            while end < last and self._offloads.fits(bounds[start], bounds[end + 1]):
+            fits = partial(self._offloads.fits, bounds[start])
+            if start == 0:
+                end += bisect_left(bounds[end + 1 :], True, key=lambda bound, fits=fits: not fits(bound))
+            while end < last and fits(bounds[end + 1]):
                 end += 1
             ends.append(end)
         return tuple(ends)
@@ -169,7 +172,7 @@ class NodeEngines:
     def capacity(self) -> NodeCapacity:
         """The node's pools as one."""
         needs, count = self._needs, self._bounds[-1]
-        everywhere, first = needs.in_ram_anyway(count, count).total, needs.on_cpu(0, 0, NO_OFFLOAD).total
+        everywhere, first = needs.in_ram_anyway(count - 1, count - 1).total, needs.on_cpu(0, 0, NO_OFFLOAD).total
         last = needs.on_cpu(count, count, NO_OFFLOAD).total
         sums = RangeNeeds(needs.whole, max(0, first - everywhere), last - everywhere, 0, everywhere)
         reach = {first: self._bounds[end] for first, end in zip(self._bounds, self._latest, strict=True)}

@@ -62,7 +62,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
             cuts = cuts_near(orders[place], hops, slowest, weight, level)
             if cuts is not None and (best is None or cuts.cost < best.cuts.cost):
                 best = Pipeline(orders[place], cuts)
-        for each in with_exact_cuts(problem, [best] if best else []):
+        for each in with_exact_cuts(problem, [best] if best else [], reordered=0):
             placement = problem.placement(each.stages, each.cuts.positions)
             with_it = predict_placement(
                 placement, problem.topology, problem.card, problem.workload, problem.prefill_chunk_tokens

@@ -41,7 +41,7 @@ from meshinfer.testing.engine import FakeFabric, FakeSpeed
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.network import SimNetwork, SimTransport
 from meshinfer.testing.probes import SimProbes, Truth
-from meshinfer.topology.card import HeldModel
+from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.wire.messages import ModelFile, ModelInfo
 from meshinfer.wire.records import Sampling
@@ -112,6 +112,7 @@ class Cluster:
         clocks: Mapping[str, NodeClocks] | None = None,
         settings: Mapping[str, Any] | None = None,
         mlx_channels: tuple[ChannelKind, ...] = (),
+        equip: Callable[[NodeCard], NodeCard] = lambda card: card,
     ) -> None:
         """
         Args:
@@ -125,6 +126,7 @@ class Cluster:
             clocks: by node name, the clocks of nodes whose clocks are wrong (`testing.clocks`).
             settings: of all agents, where they differ from the defaults.
             mlx_channels: that all nodes allow.
+            equip: changes the first card of each node, to give it other engines, devices or memory (`testing.machines`).
         """
         self.network = SimNetwork(rng)
         self.probes = SimProbes(truth, rng) if truth else None
@@ -138,6 +140,7 @@ class Cluster:
         self._clocks = dict(clocks or {})
         self._settings = dict(settings or {})
         self._mlx_channels = mlx_channels
+        self._equip = equip
         self._memory_bytes = memory_bytes
         self._overhead_bytes = overhead_bytes
         self._nursery: trio.Nursery | None = None
@@ -176,7 +179,7 @@ class Cluster:
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )
-        own_card = OwnCard(card, home)
+        own_card = OwnCard(self._equip(card), home)
         probes = self.probes.of(transport.node_id) if self.probes else None
         mesh = Mesh(transport, own_card, MeshSettings(home, "sim", seeds, discovery=False), self._rng, probes=probes)
         serving = self._serving(transport, mesh, own_card, home)

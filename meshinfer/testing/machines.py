@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.planning.llama_memory import GPU_CONTEXT_BYTES, llama_host_bytes
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import NodeCard
@@ -64,6 +65,29 @@ def old_laptop(name: str = "laptop") -> NodeCard:
     return with_llama(node, cpu(8 * GIB, speeds(11, 70)))
 
 
+def with_mixed_engines(node: NodeCard) -> NodeCard:
+    """By the number in its name, in turn: MLX alone, llama.cpp on the CPU, and llama.cpp on a GPU and the CPU.
+
+    Each holds as many layers of 8 MiB as a node with MLX and 30 MiB does.
+    """
+    kind, beside = int(node.name.removeprefix("node")) % 3, llama_host_bytes(0)
+    if kind == 0:
+        return node
+    devices = (cpu(GIB), gpu(0, (GPU_CONTEXT_BYTES + 22 * MIB) * 10 // 9)) if kind == 2 else (cpu(GIB),)
+    ram = beside + (14 if kind == 2 else 30) * MIB
+    return replace(with_llama(node, *devices), engines=(LLAMA_ENGINE,), memory_usable_bytes=ram)
+
+
+def as_gguf(card: ModelCard, engines: tuple[str, ...] = (DEFAULT_ENGINE, LLAMA_ENGINE)) -> ModelCard:
+    """The model as a GGUF file that these engines run, also together."""
+    return replace(
+        card,
+        engines=tuple(EngineCard(engine, card.cut_points) for engine in engines),
+        mixes_engines=len(engines) > 1,
+        extra="" if DEFAULT_ENGINE in engines else LLAMA_ENGINE,
+    )
+
+
 def gguf_model(
     layers: int,
     hidden: int,
@@ -78,7 +102,7 @@ def gguf_model(
     def stored(weights: int) -> TensorBytes:
         return TensorBytes(int(weights * _BYTES_PER_WEIGHT))
 
-    vocabulary, kv_width, cuts = 128_000, 1024, tuple(range(1, layers))
+    vocabulary, kv_width = 128_000, 1024
     attention, mlp = 2 * hidden * (hidden + kv_width), 3 * hidden * inner
     layer = LayerCard(
         weights=stored(attention + max(1, experts) * mlp),
@@ -89,7 +113,7 @@ def gguf_model(
         experts_per_token=used,
         expert=stored(mlp if experts else 0),
     )
-    return replace(
+    card = replace(
         model_card((0,) * layers),
         layers=(layer,) * layers,
         hidden_size=hidden,
@@ -100,7 +124,5 @@ def gguf_model(
         intermediate_size=max(1, used) * inner,
         attention_heads=hidden // 128,
         weight_kind=KIND,
-        engines=tuple(EngineCard(engine, cuts) for engine in engines),
-        mixes_engines=len(engines) > 1,
-        extra="" if DEFAULT_ENGINE in engines else LLAMA_ENGINE,
     )
+    return as_gguf(card, engines)

@@ -12,12 +12,15 @@ import trio
 
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
 from meshinfer.base.units import MIB
+from meshinfer.planning.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.stage_speeds import layer_runs
 from meshinfer.testing.clocks import (
     shared_time,
 )
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.testing.guarantees import Reading, rest_violations, trace_violations
+from meshinfer.topology.devices import CPU_DEVICE
 
 REST_SECONDS = 5.0
 """Time after the last answer and fault within which the nodes must return to their previous state."""
@@ -77,12 +80,20 @@ class StepWitness:
         layers = self.cluster.model.layers
         while True:
             held: Counter[NodeId] = Counter()
+            on_gpus: Counter[tuple[NodeId, str]] = Counter()
             for runner in self.cluster.fabric.runners:
                 if runner.seat is not None:
                     seat = runner.seat.placement.seats[runner.seat.seat_index]
+                    for run in layer_runs(seat.start, seat.end, seat.offload) if seat.offload.gpus else ():
+                        size = sum(layer.weights.packed_bytes for layer in layers[run.start : run.end])
+                        on_gpus[runner.node_id, run.device_id] += size if run.device_id != CPU_DEVICE else 0
                     weights = sum(layer.weights.packed_bytes for layer in layers[seat.start : seat.end])
                     held[runner.node_id] += weights // seat.ranks
             self.over_budget |= {f"{node} held {size} bytes" for node, size in held.items() if size > NODE_BYTES}
+            for (node_id, device_id), size in (+on_gpus).items():
+                node = self.cluster.node_of(node_id)
+                if node and size + GPU_CONTEXT_BYTES > node.serving.this_node.own_card().usable_bytes(device_id):
+                    self.over_budget.add(f"{node_id} held {size} bytes on {device_id}")
             await trio.sleep(0.05)
 
 

@@ -21,6 +21,7 @@ from meshinfer.testing.witness import NODE_BYTES, SPEED, read_node
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer_testing.chaos import (
     IN_OTHER_FORMS,
+    MIXED_ENGINES,
     OTHER_FORMS,
     Fault,
     Form,
@@ -120,6 +121,19 @@ def test_tensor_groups_and_rings_keep_the_promises(name: str, form: Form) -> Non
     """After a loss they go on without the ring."""
     scenario = next(scenario for scenario in SCENARIOS if scenario.name == name)
     outcome = play(scenario, 0, form=form)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        name if name in QUICK_FORMS[:1] else pytest.param(name, marks=pytest.mark.slow)
+        for name in (*IN_OTHER_FORMS, *WITH_MEMORY)
+    ],
+)
+def test_mixed_engines_and_devices_keep_the_promises(name: str) -> None:
+    scenario = next(scenario for scenario in (*SCENARIOS, *memory_scenarios()) if scenario.name == name)
+    outcome = play(scenario, 0, form=MIXED_ENGINES)
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
