@@ -51,6 +51,7 @@ from meshinfer.testing.guarantees import percentile
 from meshinfer_testing import chaos_simulation, failing_stages
 from meshinfer_testing.chaos import (
     IN_OTHER_FORMS,
+    MIXED_ENGINES,
     OTHER_FORMS,
     PIPELINE,
     Form,
@@ -369,7 +370,7 @@ def main() -> int:
         report.say("\n## Simulated agents, exact engine, virtual time\n")
         seeds = (given.seed,) if one else range(given.sim_runs)
         rows += play_all(chosen, seeds, chaos_simulation.play, report)
-        for form in OTHER_FORMS:
+        for form in (*OTHER_FORMS, MIXED_ENGINES):
             if playable := [scenario for scenario in chosen if scenario.name in IN_OTHER_FORMS]:
                 report.say(f"\n### As {form.title}\n")
                 rows += play_all(playable, seeds, partial(chaos_simulation.play, form=form), report)

@@ -104,11 +104,12 @@ def ps(
     nodes = get(url, api_key, "/topology")["nodes"] if instances else {}
     pinned = {model for card in nodes.values() for model in card.get("pinned", ())}
     for each in instances:
-        hosts = [nodes[seat["node_id"]] for seat in each["seats"] if seat["node_id"] in nodes]
+        live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
+        processors = (seat.get("runs_on") or nodes[seat["node_id"]]["accelerator"] for seat in live)
         table.add_row(
             each["model_id"],
             format_bytes(sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])),
-            printable(", ".join(dict.fromkeys(host["accelerator"] for host in hosts))),
+            printable("; ".join(dict.fromkeys(processors))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
             str(cache_tokens(each["placement"])),
             _state(each) + (", pinned" if each["model_id"] in pinned else ""),
