@@ -45,7 +45,7 @@ export function Mesh() {
               .map(
                 ([id, node]) => html`<tr key=${id}>
                 <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}</th>
-                <td data-label="Computes on">${node.accelerator}</td>
+                <td data-label="Computes on">${node.accelerator}${(node.devices ?? []).filter((device) => device.id !== "CPU").map((device) => html`<${Gpu} key=${device.id} device=${device} />`)}</td>
                 <td data-label="Memory free">${bytes(node.memory_free_bytes)} <small>of ${bytes(node.memory_bytes)}</small></td>
                 <td data-label="Other load">${percent(node.load)}</td>
                 <td data-label="Layers">${held(instances, id) || "none"}</td>
@@ -140,4 +140,9 @@ function Links() {
       </div>
     </details>
   </section>`;
+}
+
+function Gpu({ device }) {
+  const memory = device.shares_ram ? "shares the RAM" : `${bytes(device.memory_free_bytes)} of ${bytes(device.memory_bytes)} free`;
+  return html`<div>${device.name} <small>${device.backend}, ${memory}</small></div>`;
 }
