@@ -98,6 +98,16 @@ class LlamaNeeds:
             _prefix_sums(column) for column in zip(*map(sizes.__getitem__, card.layers), strict=True)
         )
         self._dense = dense
+        listed = engine.placeholders[: card.layer_count] if engine else ()
+        known = [[index for index in each if index < card.layer_count] for each in listed]
+        self._placeholders = [
+            (
+                sum(self._cache(index, index + 1) for index in each),
+                sum(self._snapshot[at + 1] - self._snapshot[at] for at in each),
+            )
+            for each in known
+        ]
+        """By a stage's first layer, the caches and the snapshot of `EngineCard.placeholders`."""
         self.without_experts = tuple(map(sum, zip(dense, self._kv, self._states, strict=True)))
         """Prefix sums: what the layers take on their device if their experts are elsewhere."""
         self.whole = tuple(map(sum, zip(self.without_experts, self.experts, strict=True)))
@@ -147,6 +157,11 @@ class LlamaNeeds:
         weights = draft.weights + _stored(card.head) + tied
         return replace(draft, weights=weights, activations=draft.activations + self._logits)
 
+    def placeholder_bytes(self, start: int, end: int) -> tuple[int, int]:
+        """The caches that the device with the seat's first layer holds for layers of other stages, and their snapshot."""
+        is_part = 0 < end - start < self.card.layer_count
+        return self._placeholders[start] if is_part and start < len(self._placeholders) else (0, 0)
+
     def beside_gpu_layers(self, start: int, end: int, gpu: Device, *, is_last: bool, has_cpu_work: bool) -> DeviceBytes:
         """What a GPU of the seat `[start, end)` holds besides its layers.
 
@@ -173,9 +188,10 @@ class LlamaNeeds:
         base = self.in_ram_anyway(start, end)
         ends = DeviceBytes() if offload.gpus else self._ends(start, end, has_embedding=start == 0)
         passing = self.page_cache_bytes if offload.disk_expert_layers else 0
+        placeholders = self.placeholder_bytes(start, end)[0] if cpu_end > start else 0
         return DeviceBytes(
             base.weights + ends.weights + self._dense[cpu_end] - self._dense[start] + experts + passing,
-            base.cache + ends.cache + self._cache(start, cpu_end),
+            base.cache + ends.cache + self._cache(start, cpu_end) + placeholders,
             base.activations + ends.activations,
         )
 
@@ -196,7 +212,8 @@ class LlamaNeeds:
             more = self.beside_gpu_layers(start, end, gpu, is_last=last == end, has_cpu_work=has_cpu_work)
             experts = self.experts[max(last, kept)] - self.experts[max(first, kept)]
             weights = more.weights + self._dense[last] - self._dense[first] + experts
-            found.append((gpu, replace(more, weights=weights, cache=more.cache + self._cache(first, last))))
+            cache = self._cache(first, last) + (self.placeholder_bytes(start, end)[0] if first == start else 0)
+            found.append((gpu, replace(more, weights=weights, cache=more.cache + cache)))
             first = last
         return found
 
@@ -225,7 +242,7 @@ class LlamaNeeds:
         return self._kv[end] - self._kv[start] + self._states[end] - self._states[start]
 
     def _snapshot_bytes(self, start: int, end: int) -> int:
-        return self._snapshots * (self._snapshot[end] - self._snapshot[start])
+        return self._snapshots * (self._snapshot[end] - self._snapshot[start] + self.placeholder_bytes(start, end)[1])
 
 
 def _pool_name(node: NodeCard, pool: str) -> str:

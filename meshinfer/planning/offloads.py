@@ -117,6 +117,11 @@ class Offloads:
                 sums = needs.without_experts
                 first = bisect_left(sums, sums[kept] - (room - size), start, kept)
                 size += sums[kept] - sums[first]
+            if first == start < last:
+                size += (placeholders := needs.placeholder_bytes(start, end)[0])
+                if size > room:
+                    sums, first = needs.without_experts if moved else needs.whole, start + 1
+                    size -= placeholders + sums[first] - sums[start]
             if first < last:
                 shares.insert(0, DeviceLayers(gpu.device_id, last - first))
                 left[gpu.pool] -= beside + size

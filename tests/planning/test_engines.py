@@ -254,9 +254,11 @@ def random_model(rng: Random) -> ModelCard:
 
 def test_every_offload_that_is_said_to_fit_does():
     rng, fitting = Random(1), 0
-    for _ in range(60):
+    for _ in range(200):
         node, card = random_machine(rng, "ada"), random_model(rng)
-        needs = LlamaNeeds(card, 2048, 2, 512, "f16")
+        earlier = tuple(tuple(range(layer)) for layer in range(card.layer_count))
+        card = replace(card, engines=(EngineCard("llama", placeholders=rng.choice(((), earlier))),))
+        needs = LlamaNeeds(card, 16_384, 2, 512, "f16")
         offloads = Offloads(needs, node, allows_disk=True)
         start, end = sorted(rng.sample(range(card.layer_count + 1), 2))
         for offload in offloads.fitting(start, end):
