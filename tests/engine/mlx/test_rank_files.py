@@ -21,7 +21,9 @@ from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import MAX_ROW_PARTS, FilePieces, Piece, PieceIndex, make_index, with_checksums
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.wire.messages import ModelFile, ModelInfo
+from tests.engine.llama.stage_kit import llama_greedy
 from tests.engine.mlx.every_model import model_types, write_weights
+from tests.engine.mlx.gguf.stored_kit import tiny_stored
 from tests.engine.mlx.rank_threads import Meeting, load_rank, on_all_ranks
 from tests.pipeline.pipeline_kit import plain_greedy
 
@@ -61,14 +63,18 @@ def take(part: ModelPart, directory: Path, rank: int, ranks: int) -> tuple[Piece
 
 
 def assert_ranks_agree(
-    directory: Path, homes: Path, ranks: int, make: Callable[..., PieceIndex] = make_index
+    directory: Path,
+    homes: Path,
+    ranks: int,
+    make: Callable[..., PieceIndex] = make_index,
+    greedy: Callable[..., list[int]] = plain_greedy,
 ) -> list[ModelPart]:
     # The last node has run whole layers before, so its files are not grouped.
     parts = [stored(directory, homes / str(rank), for_rank=rank < ranks - 1, make=make) for rank in range(ranks)]
     for rank, part in enumerate(parts):
         take(part, directory, rank, ranks)
 
-    expected = plain_greedy(directory, PROMPT, TOKENS)
+    expected = greedy(directory, PROMPT, TOKENS)
 
     def work(rank: int, meeting: Meeting) -> list[int]:
         """The tokens that this rank would choose. Only the first one has the LM head."""
@@ -103,6 +109,19 @@ def test_experts_are_divided_too(tmp_path: Path) -> None:
     write_weights(tmp_path / "model", "qwen3_moe")
     for part in assert_ranks_agree(tmp_path / "model", tmp_path, 2):
         assert layer_bytes(part, held=True) < 0.6 * layer_bytes(part, held=False)
+
+
+@pytest.mark.parametrize("name", ["llama+3", pytest.param("gpt-oss", marks=pytest.mark.slow)])
+def test_ranks_read_their_parts_of_a_gguf_file_in_place(tmp_path: Path, name: str) -> None:
+    keys = {
+        "embedding_length": 128,
+        "attention.head_count": 4,
+        "attention.head_count_kv": 2,
+        "feed_forward_length": 128,
+    }
+    model = tiny_stored(name, tmp_path / "model", keys=keys, weight_type="Q8_0")
+    for part in assert_ranks_agree(model, tmp_path, 2, greedy=llama_greedy):
+        assert layer_bytes(part, held=True) < 0.7 * layer_bytes(part, held=False)
 
 
 def undivided(directory: Path, file: FilePieces) -> FilePieces:

@@ -14,13 +14,18 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
+from meshinfer.engine.llama.activations import from_tensors, to_tensors
+from meshinfer.engine.llama.cuts import legal_cuts
 from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import lc
-from meshinfer.engine.llama.slices import legal_cuts
+from meshinfer.engine.mlx.activations import decode_activations, encode_activations
+from meshinfer.engine.mlx.buffers import from_bytes
 from meshinfer.engine.mlx.loader import load_seat
 from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.stepping import as_tensors
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_mlx import MIXING
+from meshinfer.topology.activation_encoding import ActivationEncoding
 from tests.engine.mlx.gguf.stored_kit import VARIANTS, tiny_stored
 
 TOKENS = np.random.default_rng(1).integers(3, 288, (1, 40), np.int32)
@@ -80,6 +85,24 @@ def test_both_engines_give_the_same_logits_alone_and_at_every_cut(name: str, tmp
     # For Gemma, llama.cpp rounds GELU to 16 bits, and MLX the scale of the embedding.
     assert max(errors) < (0.01 if "gemma" in name else 1e-4), errors
     assert header.architecture in MIXING
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["exact", "bf16", "int8"])
+@pytest.mark.parametrize("name", VARIANTS)
+def test_a_stage_that_computes_in_bfloat16_mixes_too(name: str, encoding: ActivationEncoding, tmp_path: Path) -> None:
+    """As on a Mac, between two stages of llama.cpp."""
+    header = read_header(tiny_stored(name, tmp_path, layers=8) / "model.gguf")
+    start, end = legal_cuts(header)[:2]
+    stage = load_seat(tmp_path, start, end, computes_float32=False).stage
+    sent = to_tensors([on_llama_cpp(tmp_path, 0, start, None)], encoding)
+    received = decode_activations([from_bytes(each.spec, each.data) for each in sent])
+    outputs: Any = stage(mx.array(TOKENS), received, stage.make_cache())
+    assert outputs[0].dtype == mx.bfloat16
+    (hidden,) = from_tensors(as_tensors(encode_activations(outputs, encoding)))
+    expected = on_llama_cpp(tmp_path, 0, 8, None)
+    # The median, because rounding may choose another expert for some token.
+    assert np.median(np.abs(on_llama_cpp(tmp_path, end, 8, hidden) - expected)) < 0.03 * expected.std()
 
 
 def test_every_architecture_that_mixes_is_tested() -> None:
