@@ -5,7 +5,7 @@
     check DIRECTORY           tell from its config whether a model can run here
     tokenizer DIRECTORY       make tokenizer.json from older tokenizer files
     derive DIRECTORY FILE…    write the config and the text files of a GGUF model
-    convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory
+    convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory, as earlier releases stored it
     accelerator               print which device this machine computes on
     devices                   print the devices that llama.cpp finds
     speed --kinds K,…         measure this machine's speed and how much memory it can provide
@@ -23,6 +23,7 @@ import argparse
 import json
 import logging
 import os
+import pkgutil
 import queue
 import socket
 import sys
@@ -333,9 +334,7 @@ def _tokenizer(directory: Path) -> str:
 
 def _convert(source: Path, target: Path, **options: bool) -> str:
     prepare_process(only_models=True)
-    from meshinfer.engine.mlx.gguf.convert import convert_gguf  # noqa: PLC0415 - after prepare_process
-
-    convert_gguf(source, target, **options)
+    pkgutil.resolve_name("meshinfer.engine.gguf:convert_gguf")(source, target, **options)
     return json.dumps({"converted": str(target)})
 
 

@@ -118,7 +118,9 @@ def taken(file: Path) -> Path:
     folder = file.with_suffix("")
     if not (folder / "config.json").exists():
         folder.mkdir(exist_ok=True)
-        _run(sys.executable, "-m", "meshinfer.runner", "convert-gguf", "--keep-blocks", str(file), str(folder))
+        (folder / "model.gguf").unlink(missing_ok=True)
+        (folder / "model.gguf").symlink_to(file.resolve())
+        _run(sys.executable, "-m", "meshinfer.runner", "derive", str(folder), str(file))
     return folder
 
 

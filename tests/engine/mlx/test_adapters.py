@@ -15,13 +15,14 @@ from mlx_lm.tuner.utils import linear_to_lora_layers
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
+from meshinfer.engine.gguf_model import derive_files
 from meshinfer.engine.mlx.describe import describe_model, describe_with_uses
-from meshinfer.engine.mlx.gguf.convert import convert_gguf
 from meshinfer.engine.mlx.loader import load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.formats.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.retired.gguf_conversion import convert_gguf
 from tests.engine.mlx.gguf.test_convert import HEADS, HIDDEN, KV_HEADS, TinyGguf
 from tests.engine.mlx.tiny_models import write_model
 
@@ -116,10 +117,15 @@ def test_an_adapter_of_peft_equals_the_merged_weights(tmp_path: Path, options: d
     assert card.tensor_degrees == ()
 
 
-def test_an_adapter_follows_the_order_of_rows_in_a_gguf_file(tmp_path: Path) -> None:
-    TinyGguf().write(tmp_path / "tiny.gguf")
+@pytest.mark.parametrize("is_converted", [False, True])
+def test_an_adapter_follows_the_order_of_rows_in_a_gguf_file(tmp_path: Path, is_converted: bool) -> None:
     (tmp_path / "base").mkdir()
-    convert_gguf(tmp_path / "tiny.gguf", tmp_path / "base", keep_blocks=True)
+    if is_converted:
+        TinyGguf().write(tmp_path / "tiny.gguf")
+        convert_gguf(tmp_path / "tiny.gguf", tmp_path / "base", keep_blocks=True)
+    else:
+        TinyGguf().write(tmp_path / "base" / "model.gguf")
+        derive_files([tmp_path / "base" / "model.gguf"], tmp_path / "base")
     path, rows = "model.layers.0.self_attn.k_proj", KV_HEADS * HIDDEN // HEADS
     a, b = mx.random.normal((RANK, HIDDEN)), mx.random.normal((rows, RANK))
     stored = pulled(write_peft(tmp_path, {f"{path}.lora_A.weight": a, f"{path}.lora_B.weight": b}))

@@ -1,1 +1,1 @@
-"""Converts GGUF files for MLX, and computes with their blocks."""
+"""Reads GGUF files in place, and computes with their blocks."""

@@ -22,7 +22,7 @@ from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 UNUSED = "gguf."
-"""Prefix of the tensors that mlx-lm does not use. They only fill the space that they had in the GGUF file."""
+"""Prefix of the tensors that mlx-lm does not use. They fill gaps in the files that earlier releases converted."""
 
 
 class BlockLayer(nn.Module):

@@ -11,7 +11,6 @@ import pytest
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
-from meshinfer.engine.mlx.gguf.convert import convert_gguf
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.parts import PartStore
@@ -21,6 +20,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.retired.gguf_conversion import convert_gguf
 from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
 from tests.models import gguf_kit
 

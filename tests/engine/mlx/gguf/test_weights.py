@@ -12,13 +12,13 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_with_uses
-from meshinfer.engine.mlx.gguf.convert import convert_gguf
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat, parameters_of
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.models.formats.gguf import read_header, read_model_header, stored_gguf, stored_gguf_names
 from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, mlx_refusal
 from meshinfer.models.pieces import ENDS, EVERY
 from meshinfer.models.stored_pieces import StoredRanges
+from meshinfer.retired.gguf_conversion import convert_gguf
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.mlx.gguf.stored_kit import VARIANTS, rewrite, tiny_stored, with_config
 
@@ -41,9 +41,10 @@ def logits(*seats: LoadedSeat) -> list[Any]:
 @pytest.mark.parametrize(
     "name",
     [
-        name if name in ("gemma2", "gpt-oss") else pytest.param(name, marks=pytest.mark.slow)
+        name if name in ("gemma3", "gpt-oss") else pytest.param(name, marks=pytest.mark.slow)
         for name in VARIANTS
-        if name != "llama+3"  # the converter knows only the factors of real models
+        if name
+        not in ("llama+3", "gemma2")  # conversions have only real models' rotary factors, and no window for Gemma 2
     ],
 )
 def test_a_file_gives_the_card_and_the_logits_of_its_conversion(name: str, tmp_path: Path) -> None:
