@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import ctypes
 import re
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Self
 
 import numpy as np
@@ -16,11 +19,13 @@ from numpy.typing import NDArray
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.describe import card_of
-from meshinfer.engine.llama.layer_range import LayerRange, RangeContext
+from meshinfer.engine.llama.layer_range import LayerRange, Logits, RangeContext
 from meshinfer.engine.llama.library import lc, logged_lines
+from meshinfer.engine.llama.threads import DecodeThreads
 from meshinfer.planning.llama_memory import llama_kv_format
-from meshinfer.system.cpu import thread_count
+from meshinfer.system.cpu import thread_count, waited_seconds
 from meshinfer.topology.kv_format import KvFormat
 
 State = NDArray[np.uint8]
@@ -84,13 +89,26 @@ class Context:
             self._range = RangeContext(layers, _parameters(size, _usable_format(layers, size.kv_format)))
         self._pointer: Any = self._range.context
         self._memory: Any = lc.llama_get_memory(self._pointer)
-        self.run = self._range.run
+        self._thread_count = 0
         self.buffer_bytes = _buffer_bytes(lines)
         """KV cache, states, compute buffers and outputs, on all devices."""
 
     def close(self) -> None:
         self._range.close()
         self._pointer = self._memory = None
+
+    def run(
+        self, seq_ids: Sequence[int], positions: Sequence[int], tokens: Array, hidden: Array | None, logits: Logits
+    ) -> Array:
+        """As `RangeContext.run`."""
+        threads, began = _threads(), time.monotonic()
+        if (count := threads.begin_step(tokens.size)) != self._thread_count:
+            lc.llama_set_n_threads(self._pointer, count, count)
+            self._thread_count = count
+        results = self._range.run(seq_ids, positions, tokens, hidden, logits)
+        now = time.monotonic()
+        threads.end_step(now - began, now)
+        return results
 
     def length(self, seq_id: int) -> int:
         return lc.llama_memory_seq_pos_max(self._memory, seq_id) + 1
@@ -115,6 +133,12 @@ class Context:
         """Replace a sequence, or only its states and windows. False if `state` does not match this context."""
         read = lc.llama_state_seq_set_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
         return read == len(state) > 0
+
+
+@cache
+def _threads() -> DecodeThreads:
+    """A stage and its draft model share the cores."""
+    return DecodeThreads(thread_count(), waited_seconds)
 
 
 def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 _ENVIRONMENT = {
     "GGML_NO_BACKTRACE": "1",  # an abort would start a debugger, and bury its message under the stack
-    # Idle OpenMP threads spin for 0.1 to 0.4 ms instead of 3 to 200 ms, in which they would slow other stages on these cores.
+    # Idle OpenMP threads spin for at most 1 ms instead of 3 to 200 ms, in which they would slow other stages on these cores.
     "GOMP_SPINCOUNT": "20000",
     "KMP_BLOCKTIME": "1",
 }

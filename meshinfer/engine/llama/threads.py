@@ -1,0 +1,60 @@
+"""How many threads compute a decode step. Pure.
+
+llama.cpp's threads wait for each other after each of the hundreds of operations of a step. If another program has the core of
+one of them, a step takes ten times as long as with one thread fewer. So threads pause while they wait for cores, and are
+tried again after a back-off. Prefill has long operations, and keeps all threads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+DECODE_TOKENS = 32
+"""The largest step that counts as a decode step."""
+_WINDOW_SECONDS = 0.5
+"""Computing time between two decisions. Each takes a millisecond."""
+_MOST_WAITING = 0.5
+"""Mean number of threads that may wait for a core. With less, the agent's own work for each token would pause a thread."""
+_BACK_OFF_SECONDS = (2.0, 30.0)
+"""The first and the longest. A try that fails slows at least one step."""
+
+
+class DecodeThreads:
+    """Decides from the time that this process's threads have waited for a core, which `waited_seconds` returns."""
+
+    def __init__(self, most: int, waited_seconds: Callable[[], float]) -> None:
+        self.most = self._count = most
+        self._waited_seconds = waited_seconds
+        self._waited_before: float | None = None
+        self._computed_seconds = 0.0
+        self._back_off_seconds, self._next_try = _BACK_OFF_SECONDS[0], 0.0
+        self._is_trying = False
+
+    def begin_step(self, tokens: int) -> int:
+        """The number of threads for a step with that many tokens."""
+        if tokens > DECODE_TOKENS or self.most == 1:
+            self._waited_before = None
+            return self.most
+        if self._waited_before is None:
+            self._waited_before, self._computed_seconds = self._waited_seconds(), 0.0
+        return self._count
+
+    def end_step(self, seconds: float, now: float) -> None:
+        if self._waited_before is None:
+            return
+        self._computed_seconds += seconds
+        if self._computed_seconds < _WINDOW_SECONDS:
+            return
+        waited = self._waited_seconds()
+        waiting = (waited - self._waited_before) / self._computed_seconds
+        self._waited_before, self._computed_seconds = waited, 0.0
+        if waiting > _MOST_WAITING:
+            if self._is_trying:
+                self._back_off_seconds = min(2 * self._back_off_seconds, _BACK_OFF_SECONDS[1])
+            self._count = max(1, self._count - round(waiting))
+            self._next_try, self._is_trying = now + self._back_off_seconds, False
+            return
+        if self._is_trying:
+            self._back_off_seconds = _BACK_OFF_SECONDS[0]
+        self._is_trying = self._count < self.most and now >= self._next_try
+        self._count += self._is_trying
