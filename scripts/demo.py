@@ -181,7 +181,7 @@ def nodes_needed(card: ModelCard, memory_bytes: int, workload: Workload) -> int:
             runner_overhead_bytes=Settings().runner_overhead_bytes,
             # The engine computes in float32 where it has no GPU.
             computes_float32=sys.platform != "darwin", keeps_weights=built_library() is not None, load=0.0, models=(held,),
-            kv_formats=True,
+            kv_formats=True, reads_gguf=True,
         )
         for name in NAMES
     ]  # fmt: skip
