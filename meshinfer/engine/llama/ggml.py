@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+from functools import cache
+from typing import Any
 
 import numpy as np
 
@@ -71,6 +73,21 @@ def op_number(name: str) -> int:
     while _op_name(number) != name.encode():
         number += 1
     return number
+
+
+def memory_at(address: int, size_bytes: int) -> memoryview:
+    return memoryview((ctypes.c_char * size_bytes).from_address(address))
+
+
+@cache
+def name_function(name: bytes) -> Any:
+    """A C function of one pointer that returns this name."""
+    text = ctypes.create_string_buffer(name)
+
+    def address(_owner: int) -> int:
+        return ctypes.addressof(text)
+
+    return ctypes.CFUNCTYPE(POINTER, POINTER)(address)
 
 
 def host_buffer(address: int, size_bytes: int, *, holds_weights: bool = False) -> int:

@@ -42,7 +42,7 @@ class Graph:
         self.context, self.graph, self.logits = context, graph, logits
         self.first: int = ggml.first_tensor(context)
         self.end: int = ggml.new_tensor(context, ggml.F32, 1, 1, 1, 1)
-        memory = (ctypes.c_char * (self.end - self.first)).from_address(self.first)
+        memory = ggml.memory_at(self.first, self.end - self.first)
         self.rows: NDArray[Any] = np.frombuffer(memory, ggml.TENSOR_ROW)
         self._memory = memory
 
@@ -63,19 +63,20 @@ def _at(address: int) -> Any:
     return Tensor.from_address(address)
 
 
+def _accept(*_arguments: object) -> bool:
+    return True
+
+
 class GraphHook:
     """Calls `on_graph` with each graph that a context builds. `install` it before the context is created."""
 
     def __init__(self, on_graph: Callable[[Graph], object], resources: ExitStack) -> None:
         self._on_graph = on_graph
         self._error: Exception | None = None
-        self._name = ctypes.create_string_buffer(b"stage")
         self._functions = lc.llama_sampler_i(
-            name=ctypes.cast(
-                ctypes.CFUNCTYPE(POINTER, POINTER)(lambda _: ctypes.addressof(self._name)), lc.llama_sampler_i_name
-            ),
-            apply=lc.llama_sampler_i_apply(lambda *_: None),  # pyright: ignore[reportUnknownLambdaType]
-            backend_init=lc.llama_sampler_i_backend_init(lambda *_: True),  # pyright: ignore[reportUnknownLambdaType]
+            name=ctypes.cast(ggml.name_function(b"stage"), lc.llama_sampler_i_name),
+            apply=lc.llama_sampler_i_apply(_accept),
+            backend_init=lc.llama_sampler_i_backend_init(_accept),
             backend_apply=lc.llama_sampler_i_backend_apply(self._apply),
         )
         chain = lc.llama_sampler_chain_init(lc.llama_sampler_chain_default_params())
@@ -127,41 +128,48 @@ class GraphCut:
         self._layers, self._embedding, self._absent = layers, embedding, absent
         self._tokens = np.zeros(most_tokens, np.int32)
         self._inputs = {stream: np.zeros((most_tokens, stream.width), np.float32) for stream in layers.inputs}
+        self._outputs = {
+            stream: self._inputs[stream]
+            if stream in self._inputs
+            else np.zeros((most_tokens, stream.width), np.float32)
+            for stream in layers.outputs
+        }
+        self._output_addresses = {stream: array.ctypes.data for stream, array in self._outputs.items()}
         self._buffers: dict[int, int] = {}
         for array in (self._tokens, embedding, *self._inputs.values()):
             buffer = ggml.host_buffer(array.ctypes.data, array.nbytes, holds_weights=array is embedding)
             resources.callback(ggml.free_buffer, buffer)
             self._buffers[array.ctypes.data] = buffer
         self._entry_distance: int | None = None
-        self._exits: dict[Stream, int] = {}
+        self._exits: dict[Stream, tuple[int, int]] = {}
+        """The node of each stream that this stage computes, and its number of elements."""
         self._graph_tokens = 0
 
-    def feed(self, tokens: NDArray[np.int32], hidden: NDArray[np.float32] | None) -> None:
-        """Set the input of the next micro-batch: its token ids, and a row of `hidden` for each."""
-        self._tokens[: tokens.size] = tokens
-        column = 0
+    def feed(self, first: int, tokens: list[int], hidden: NDArray[np.float32] | None) -> None:
+        """Set the next micro-batch's input from its row `first` on: token ids, and a row of `hidden` for each."""
+        rows, column = slice(first, first + len(tokens)), 0
+        if hidden is None:
+            self._tokens[rows] = tokens
+            return
         for stream, array in self._inputs.items():
-            assert hidden is not None
-            array[: tokens.size] = hidden.reshape(tokens.size, -1)[:, column : column + stream.width]
+            array[rows] = hidden[:, column : column + stream.width]
             column += stream.width
 
-    def check(self, tokens: int) -> None:
-        """After a micro-batch of that many tokens: raise an error if it did not run on one graph."""
+    def finish(self, tokens: int) -> None:
+        """Fetch the streams from the device, after a micro-batch of that many tokens."""
         if self._graph_tokens != tokens:
             raise MeshinferError(f"llama.cpp divided a batch of {tokens} tokens, which mixes up a stage's rows")
-
-    def output(self) -> NDArray[np.float32]:
-        """The hidden states of the micro-batch that was computed last: a row for each token."""
-        parts: list[NDArray[np.float32]] = []
-        for stream in self._layers.outputs:
-            if stream in self._inputs:
-                parts.append(self._inputs[stream][: self._graph_tokens])
-                continue
-            parts.append(part := np.empty((self._graph_tokens, stream.width), np.float32))
-            if prod(_at(self._exits[stream]).ne) != part.size:
+        for stream, (tensor, size) in self._exits.items():
+            if size != tokens * stream.width:
                 raise _unexpected(stream)
-            ggml.read_tensor(self._exits[stream], part.ctypes.data, 0, part.nbytes)
-        return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
+            ggml.read_tensor(tensor, self._output_addresses[stream], 0, size * 4)
+
+    def read(self, first: int, hidden: NDArray[np.float32]) -> None:
+        """Fill `hidden` with the output of the finished micro-batch, from its row `first` on."""
+        column = 0
+        for stream, array in self._outputs.items():
+            hidden[:, column : column + stream.width] = array[first : first + len(hidden)]
+            column += stream.width
 
     def cut(self, graph: Graph) -> list[int]:
         """Change a new graph. Returns the nodes that now take the previous stage's streams."""
@@ -175,7 +183,8 @@ class GraphCut:
             wrong, right = np.array(layers.rescaled, np.float32)
             factors[(graph.rows["op"] == _SCALE) & np.isclose(factors.view(np.float32), wrong)] = right.view(np.int32)
         made = (stream for stream in layers.outputs if stream not in layers.inputs)
-        self._exits = {stream: self._find(graph, lookup, stream, layers.outputs[stream]) for stream in made}
+        exits = {stream: self._find(graph, lookup, stream, layers.outputs[stream]) for stream in made}
+        self._exits = {stream: (each, prod(_at(each).ne)) for stream, each in exits.items()}
         entries = {stream: self._find(graph, lookup, stream, node) for stream, node in layers.inputs.items() if node}
         for stream, entry in entries.items():
             if prod(shape := tuple(_at(entry).ne)) != tokens * stream.width:
@@ -186,7 +195,7 @@ class GraphCut:
             _at(lookup).src[1] = self._leaf(graph, self._tokens, ggml.I32, (tokens,))
         if self._absent:
             _drop_readers(graph, self._absent)
-        for stream, each in self._exits.items():
+        for stream, each in exits.items():
             if _at(each).op == _NONE or not ggml.is_contiguous(each):
                 raise _unexpected(stream)
             ggml.keep_as_output(each)

@@ -20,6 +20,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolE
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
+from meshinfer.engine.llama.ggml import memory_at
 from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
@@ -268,7 +269,9 @@ class RangeContext:
             and not lc.llama_model_is_recurrent(layers.model)
             and layers.header.architecture not in _IN_SEQUENCE_ORDER
         )
-        self._vocab_size = layers.vocab_size
+        self._batch = _Batch(self._most_tokens)
+        self._vocab_size, self._input_width = layers.vocab_size, layers.input_width
+        self._result_width = layers.output_width or layers.vocab_size
         self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
 
     def close(self) -> None:
@@ -299,25 +302,27 @@ class RangeContext:
             CacheFull: some rows may have been appended.
         """
         layers, (rows, length) = self._layers, tokens.shape
-        if tokens.min() < 0 or tokens.max() >= self._vocab_size:
+        ids: list[list[int]] = tokens.tolist()
+        if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
             raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
-        expected = None if layers.is_first else (rows, length, layers.input_width)
+        expected = None if layers.is_first else (rows, length, self._input_width)
         if (shape := None if hidden is None else hidden.shape) != expected:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
-        result = np.empty((rows, kept, layers.output_width or self._vocab_size), np.float32)
+        result = np.empty((rows, kept, self._result_width), np.float32)
         for chosen, begin, end in self._micro_batches(sequences, length):
             first_kept = max(begin, length - kept)
-            output = self._compute(
-                [sequences[row] for row in chosen],
-                [positions[row] + begin for row in chosen],
-                tokens[chosen, begin:end],
-                None if hidden is None else hidden[chosen, begin:end],
-                max(end - first_kept, 0),
-            )
-            if output is not None:
-                place = first_kept - (length - kept)
-                result[chosen, place : place + end - first_kept] = output.reshape(len(chosen), end - first_kept, -1)
+            place, count = first_kept - (length - kept), max(end - first_kept, 0)
+            self._batch.clear()
+            for row in chosen:
+                if self._cut:
+                    own = None if hidden is None else hidden[row, begin:end]
+                    self._cut.feed(self._batch.size, ids[row][begin:end], own)
+                own_ids = ids[row][begin:end] if layers.slice.has_vocabulary else [0] * (end - begin)
+                self._batch.add(sequences[row], positions[row] + begin, own_ids, count * self._computes_logits)
+            self._compute()
+            for number, row in enumerate(chosen if count else ()):
+                self._read(number * count, result[row, place : place + count])
         return result.reshape(-1, self._vocab_size) if layers.is_last else result
 
     def _micro_batches(self, sequences: Sequence[int], length: int) -> Iterator[tuple[list[int], int, int]]:
@@ -333,51 +338,55 @@ class RangeContext:
             for begin in range(0, length, self._most_tokens):
                 yield group, begin, min(begin + self._most_tokens, length)
 
-    def _compute(
-        self,
-        sequences: list[int],
-        positions: list[int],
-        tokens: NDArray[np.int32],
-        hidden: NDArray[np.float32] | None,
-        kept: int,
-    ) -> NDArray[np.float32] | None:
-        """The hidden states or logits of each row's last `kept` tokens, if any. They are valid until the next call."""
-        layers, (rows, length) = self._layers, tokens.shape
-        ids = np.ascontiguousarray(tokens, np.int32).reshape(-1)
-        if self._cut:
-            self._cut.feed(ids, hidden)
-        if not layers.slice.has_vocabulary:
-            ids = np.zeros_like(ids)
-        at = (np.array(positions, np.int32)[:, None] + np.arange(length, dtype=np.int32)).reshape(-1)
-        owners = np.array(sequences, np.int32).repeat(length)
-        owner_lists = np.arange(ids.size, dtype=np.uintp) * owners.itemsize + owners.ctypes.data
-        owner_counts = np.ones(ids.size, np.int32)
-        wanted = np.zeros((rows, length), np.int8)
-        if self._computes_logits:
-            wanted[:, length - kept :] = 1
-        arrays = (ids, None, at, owner_counts, owner_lists, wanted)
-        batch = _Batch(ids.size, *(None if array is None else array.ctypes.data for array in arrays))
-        code = lc.llama_decode(self.context, lc.llama_batch.from_buffer(batch))
+    def _compute(self) -> None:
+        size = self._batch.size
+        code = lc.llama_decode(self.context, self._batch.fields)
         if code == _NO_SLOT:
-            raise CacheFull(f"llama.cpp has no room for {ids.size} more tokens in its KV cache")
+            raise CacheFull(f"llama.cpp has no room for {size} more tokens in its KV cache")
         if code:
-            raise failure(f"llama.cpp failed to compute a batch of {ids.size} tokens")
+            raise failure(f"llama.cpp failed to compute a batch of {size} tokens")
         lc.llama_synchronize(self.context)
         if self._cut and self._hook:
             self._hook.check()
-            self._cut.check(ids.size)
-            if not layers.is_last:
-                return self._cut.output()
-        if not kept:
-            return None
-        padded = np.ctypeslib.as_array(lc.llama_get_logits(self.context), (rows * kept, self._padded_vocab_size))
-        return padded[:, : self._vocab_size]
+            self._cut.finish(size)
+
+    def _read(self, first: int, rows: NDArray[np.float32]) -> None:
+        """Fill `rows` with the latest micro-batch's hidden states or logits, from its row `first` on."""
+        if self._cut and not self._layers.is_last:
+            self._cut.read(first, rows)
+            return
+        size_bytes = (first + len(rows)) * self._padded_vocab_size * rows.itemsize
+        logits = memory_at(ctypes.addressof(lc.llama_get_logits(self.context).contents), size_bytes)
+        rows[:] = np.frombuffer(logits, np.float32).reshape(-1, self._padded_vocab_size)[first:, : self._vocab_size]
 
 
-class _Batch(ctypes.Structure):
-    """`llama_batch` with plain addresses. Filling it from arrays saves three calls for each token."""
+class _Batch:
+    """A `llama_batch` that is filled from lists. After a step, the processor's caches are cold, and each NumPy call takes 10 µs."""
 
-    _fields_ = (
-        ("n_tokens", ctypes.c_int32),
-        *((name, ctypes.c_void_p) for name in ("token", "embd", "pos", "n_seq_id", "seq_id", "logits")),
-    )
+    def __init__(self, most_tokens: int) -> None:
+        self._ids, self._positions, self._sequences = ((ctypes.c_int32 * most_tokens)() for _ in range(3))
+        self._has_logits = (ctypes.c_int8 * most_tokens)()
+        first, pointer = ctypes.addressof(self._sequences), ctypes.POINTER(ctypes.c_int32)
+        lists = (ctypes.c_void_p * most_tokens)(*range(first, first + ctypes.sizeof(self._sequences), 4))
+        self.fields = lc.llama_batch(
+            token=self._ids,
+            pos=self._positions,
+            n_seq_id=(ctypes.c_int32 * most_tokens)(*[1] * most_tokens),
+            seq_id=ctypes.cast(lists, ctypes.POINTER(pointer)),
+            logits=self._has_logits,
+        )
+
+    @property
+    def size(self) -> int:
+        return self.fields.n_tokens
+
+    def clear(self) -> None:
+        self.fields.n_tokens = 0
+
+    def add(self, sequence: int, position: int, ids: list[int], with_logits: int) -> None:
+        """Append tokens of one sequence. The last `with_logits` of them get logits."""
+        place, count = slice(self.size, self.size + len(ids)), len(ids)
+        self._ids[place], self._sequences[place] = ids, [sequence] * count
+        self._positions[place] = range(position, position + count)
+        self._has_logits[place] = [0] * (count - with_logits) + [1] * with_logits
+        self.fields.n_tokens += count

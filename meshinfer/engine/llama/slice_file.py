@@ -94,7 +94,6 @@ def read_stored(tensor: GgufTensor, buffer: memoryview, skipped: int = 0) -> Non
 
 _GetName = ctypes.CFUNCTYPE(POINTER, POINTER)
 _Allocate = ctypes.CFUNCTYPE(POINTER, POINTER, ctypes.POINTER(POINTER), ctypes.c_int)
-_NAME = ctypes.create_string_buffer(b"CPU_Mapped")
 
 
 class _BufferType(ctypes.Structure):
@@ -120,7 +119,7 @@ class _OutsideTensors:
             self._places[tensor.name.encode()] = buffer, address + tensor.offset * (content is Content.MAPPED)
         self._zeros, self._names = zeros[1], dict[int, bytes]()
         self.pattern = b"^(" + b"|".join(map(re.escape, self._places)) + b")$"
-        self.type = _BufferType(_GetName(lambda _: ctypes.addressof(_NAME)), None, _Allocate(self._allocate))
+        self.type = _BufferType(ggml.name_function(b"CPU_Mapped"), None, _Allocate(self._allocate))
 
     @staticmethod
     def _buffer(memory: mmap.mmap, resources: ExitStack) -> tuple[int, int]:
