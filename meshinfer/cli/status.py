@@ -17,6 +17,7 @@ from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
+from meshinfer.topology.devices import CPU_DEVICE
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -92,6 +93,11 @@ def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, 
             f"{node['load']:.2f}",
             str(len(held if verbose else set(held))),
         )
+        for device in node.get("devices", ()):
+            if verbose or device["id"] != CPU_DEVICE:
+                free = f"{format_bytes(device['memory_free_bytes'])} of {format_bytes(device['memory_bytes'])}"
+                name = f"{device['name']}{', shares the RAM' if device['shares_ram'] and device['id'] != CPU_DEVICE else ''}"
+                table.add_row(Text(f"  {printable(device['id'])}"), "", free, Text(printable(name)), "", "")
     return table
 
 

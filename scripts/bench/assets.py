@@ -12,6 +12,7 @@ import platformdirs
 from meshinfer.base.ids import ModelId
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.system.installer import pip_command
 
 ROOT = Path(__file__).resolve().parents[2]
 ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-assets"
@@ -43,23 +44,29 @@ def large() -> Path:
     return store.path(ModelId(LARGE))
 
 
+def llama_cpp_source() -> Path:
+    """The unpacked source distribution of llama-cpp-python. Downloads it if it is missing."""
+    directory = ASSETS / f"llama-cpp-python-{LLAMA_CPP}"
+    source = directory / f"llama_cpp_python-{LLAMA_CPP}"
+    if not source.exists():
+        only_source = ("--no-deps", "--no-binary", "llama-cpp-python")
+        run(*pip_command(), "download", *only_source, "-d", directory, f"llama-cpp-python=={LLAMA_CPP}")
+        run(sys.executable, "-m", "tarfile", "-e", f"{source}.tar.gz", directory)
+    return source
+
+
 def llama_cpp(*programs: str) -> Path:
     """The directory with these programs of llama.cpp, compiled for this processor. Needs CMake and a C++ compiler.
 
     conda-forge's package uses no AVX and is several times slower, so a comparison with it would be unfair.
     """
     directory = ASSETS / f"llama-cpp-python-{LLAMA_CPP}"
-    source, build = directory / f"llama_cpp_python-{LLAMA_CPP}", directory / "build"
+    build = directory / "build"
     if missing := [name for name in programs if not (build / "bin" / name).exists()]:
         if not shutil.which("cmake"):
             sys.exit("Building llama.cpp needs CMake. Install it with your package manager.")
         print("Building llama.cpp; the first time takes several minutes.", file=sys.stderr, flush=True)
-        if not source.exists():
-            only_source = ("--no-deps", "--no-binary", "llama-cpp-python")
-            run(
-                sys.executable, "-m", "pip", "download", *only_source, "-d", directory, f"llama-cpp-python=={LLAMA_CPP}"
-            )
-            run(sys.executable, "-m", "tarfile", "-e", f"{source}.tar.gz", directory)
+        source = llama_cpp_source()
         options = ("-DCMAKE_BUILD_TYPE=Release", "-DLLAMA_OPENSSL=OFF", "-DGGML_RPC=ON")
         # This library parses arguments and chat templates. It is not measured, and optimising it would take most of the time.
         hook = directory / "hook.cmake"

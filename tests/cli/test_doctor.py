@@ -53,6 +53,6 @@ def test_without_an_agent_this_machine_is_checked(unused_url: str, tmp_path: Pat
 
     found = {one["about"]: one for one in json.loads(done.stdout)}
     assert done.exit_code == 0
-    assert {"versions", "disk", "memory", "hub", "clock", "agent"} <= found.keys()
+    assert {"versions", "disk", "memory", "hub", "clock", "agent", "llama.cpp"} <= found.keys()
     assert "meshinfer up" in found["agent"]["do"]
     assert list(tmp_path.iterdir()) == []

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 from rich.console import Console, RenderableType
 
 from meshinfer.cli.status import bar, lost_with, mesh, nodes_table, round_trip
+from meshinfer.testing.machines import gaming_pc, macbook
+from meshinfer.topology.graph import card_to_json
 
 
 def shown(renderable: RenderableType) -> str:
@@ -192,3 +194,10 @@ def test_encoding_of_activations_is_shown_unless_it_is_exact():
     assert "activations" not in shown(mesh(MESH, [loaded]))
     placement = {**loaded["placement"], "activations": "int8"}
     assert "activations as int8" in shown(mesh(MESH, [{**loaded, "placement": placement}]))
+
+
+def test_gpus_are_listed_under_their_node():
+    table = nodes_table({card.node_id: card_to_json(card) for card in (gaming_pc(), macbook())}, [])
+    _, radeon, _, metal = [" ".join(line.split()) for line in shown(table).strip().splitlines()][-4:]
+    assert radeon == "Vulkan0 10.80 GiB of 10.80 GiB Radeon"
+    assert metal.endswith("Apple M3, shares the RAM")

@@ -33,6 +33,7 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.infill import can_infill
+from meshinfer.topology.placement import LLAMA_ENGINE
 
 VERSION = "0.40.0"
 """The version of Ollama whose API this is. Clients reject servers with a lower one than they know; VS Code wants 0.6.4."""
@@ -175,11 +176,16 @@ def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> di
 
 
 def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> int:
-    """Memory of the instance, on these nodes or on all."""
-    seats = zip(instance.placement.seats, instance.reports, strict=True)
-    return sum(
-        report.resident_bytes for seat, report in seats if report and (node_ids is None or seat.node_id in node_ids)
-    )
+    """Memory of the instance. Given the nodes whose MLX has a GPU, only that on GPUs, which is estimated by layers for llama.cpp."""
+    total = 0
+    for seat, report in zip(instance.placement.seats, instance.reports, strict=True):
+        layers = seat.layers
+        if node_ids is not None and instance.placement.engine_of(seat) == LLAMA_ENGINE:
+            layers = seat.offload.gpu_layers
+        elif node_ids is not None and seat.node_id not in node_ids:
+            layers = 0
+        total += report.resident_bytes * layers // seat.layers if report else 0
+    return total
 
 
 def _templates(directory: Path) -> tuple[str, str]:

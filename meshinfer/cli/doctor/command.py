@@ -89,6 +89,7 @@ def _checks(
     yield "checking the battery", one(partial(sleep, settings.stay_awake))
     yield "checking the network", one(machine.wsl)
     yield "starting the engine; the first time this takes half a minute", partial(machine.devices, place)
+    yield "listing the devices of llama.cpp", partial(machine.llama_devices, place)
     yield "contacting the hub", machine.hub
     yield "querying the agent", lambda: _mesh(place, api, home, api_key)
 

@@ -27,10 +27,12 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.disk import ModelsDirectory
+from meshinfer.models.formats.extras import installed_extras
 from meshinfer.system.local_network import WSL_NAT, is_behind_wsl_nat
 from meshinfer.system.memory import available_bytes, total_bytes
 from meshinfer.system.nvidia import UnusedGpu
 from meshinfer.system.power import battery, idle_sleep
+from meshinfer.topology.placement import LLAMA_ENGINE
 
 LITTLE_DISK_BYTES = 5 * GIB
 """A model of 8 billion parameters at 4 bits takes 4.5 GiB."""
@@ -137,6 +139,27 @@ def devices(home: Path) -> list[Finding]:
             found = [slow if facts.slow_because else Finding("engine", text)]
             found += [Finding("gpu", f"{share.gpu} computes too, as a further node") for share in others]
     return found + [Finding("gpu", each.text, each.do, "notice" if each.do else "good") for each in unused]
+
+
+def llama_devices(home: Path) -> list[Finding]:
+    """The devices on which llama.cpp would compute. Nothing without that engine."""
+    from meshinfer.serving.machine.device_choice import choose_devices  # noqa: PLC0415
+    from meshinfer.serving.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
+
+    here = settings(home)[0]
+    if LLAMA_ENGINE not in here.offered_engines(installed_extras()):
+        return []
+    found, warning = trio.run(find_devices)
+    findings = [Finding("llama.cpp", warning.what, warning.do, "notice" if found else "bad")] if warning else []
+    free = {each.device_id: each.free_bytes for each in found}
+    for device in choose_devices(found, device_rules(here)):
+        text = f"computes on {device.name} ({device.backend})"
+        if not device.is_cpu:
+            size = format_bytes(device.memory_bytes)
+            own = f"has {format_bytes(free[device.device_id])} of {size} free"
+            text += f", which {f'may use {size} of the RAM' if device.shares_ram else own}"
+        findings.append(Finding("llama.cpp", text))
+    return findings
 
 
 def api_port(home: Path) -> Finding | None:

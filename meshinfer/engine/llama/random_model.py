@@ -10,12 +10,14 @@ from pathlib import Path
 
 import numpy as np
 
-from meshinfer.models.formats.gguf import GGML_TYPES, GgufValueType
+from meshinfer.models.formats.gguf import GGML_TYPES, GgufValueType, kind_of
 from meshinfer.wire.speed_probe import LayerShape
 
 VOCABULARY = 256
 F32, F16, BF16, Q8_0, MXFP4 = 0, 1, 30, 8, 39
 """Of `GGML_TYPES`."""
+TYPES = {kind_of(number): number for number in GGML_TYPES} | {"float32": F32, "float16": F16, "bfloat16": BF16}
+"""By kind of weights."""
 NARROW_WIDTH = 64
 _ALIGNMENT = 32
 _PATTERN_BLOCKS = 4099

@@ -32,9 +32,9 @@ from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import SampleInput
 from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
 from meshinfer.engine.llama.library import failure, lc
-from meshinfer.engine.llama.random_model import BF16, F16, F32, NARROW_WIDTH, Q8_0, RandomModel, recurrent, transformer
+from meshinfer.engine.llama.random_model import NARROW_WIDTH, Q8_0, TYPES, RandomModel, recurrent, transformer
 from meshinfer.engine.repeat import Times, repeat
-from meshinfer.models.formats.gguf import GGML_TYPES, kind_of, stored_gguf_names
+from meshinfer.models.formats.gguf import stored_gguf_names
 from meshinfer.planning.cost import many_rows_seconds
 from meshinfer.system.cpu import thread_count, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
@@ -62,7 +62,6 @@ _NOISE_SHARE = 0.05
 _LEAST_SHARE_LEFT = 0.1
 """Lower bound for what remains of a time after overheads are subtracted."""
 _NARROW = LayerShape(NARROW_WIDTH, NARROW_WIDTH, heads=1, kv_heads=1)
-_TYPES = {kind_of(number): number for number in GGML_TYPES} | {"float32": F32, "float16": F16, "bfloat16": BF16}
 _BLOCK = 256
 """Rows are a multiple of the longest block."""
 
@@ -196,7 +195,7 @@ class _Probe:
 
     def weights(self, kind: str, shape: LayerShape, common: NodeSpeed, seconds: float) -> MeasuredKind:
         end = time.monotonic() + seconds
-        one = transformer(shape, 1, _TYPES[kind])
+        one = transformer(shape, 1, TYPES[kind])
         flops, unpacking = self._prefill(one, shape, common, 0.4 * seconds)
         sampling = self._sampling(shape.vocabulary, 0.03 * seconds)
         layers = min(MOST_LAYERS, -(-(WORKING_SET_BYTES if self._is_cpu else GPU_WORKING_SET_BYTES) // one.layer_bytes))

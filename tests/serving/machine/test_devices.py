@@ -15,8 +15,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices
-from meshinfer.serving.machine.devices import GPU_SECONDS, DevicePorts, NodeDevices
+from meshinfer.serving.machine.devices import GPU_SECONDS, DevicePorts, NodeDevices, device_rules
+from meshinfer.serving.machine.speed_probe import only_device
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
+from meshinfer.system import nvidia
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
@@ -169,3 +171,39 @@ async def test_a_failed_allocation_lowers_its_pool_for_a_while(autojump_clock: M
         assert machine.card.usable_bytes("Vulkan0") == 6 * GIB
         await trio.sleep(OUT_OF_MEMORY_SECONDS + 5)
         assert machine.card.usable_bytes("Vulkan0") == 9 * GIB
+
+
+@pytest.mark.parametrize(
+    ("engine", "offload", "device"),
+    [
+        ("", Offload(), ""),
+        ("llama", Offload(), "CPU"),
+        ("llama", Offload((DeviceLayers("Vulkan0", 4),)), "Vulkan0"),
+        ("llama", Offload((DeviceLayers("Vulkan0", 3),)), None),
+        ("llama", Offload((DeviceLayers("Vulkan0", 4),), cpu_expert_layers=1), None),
+        ("llama", Offload(disk_expert_layers=1), None),
+    ],
+)
+def test_real_steps_correct_only_the_device_that_ran_them(engine: str, offload: Offload, device: str | None) -> None:
+    seat = Seat(Machine.card.node_id, 0, 4, engine=engine, offload=offload)
+    assert only_device(Placement(ModelId("tiny"), "d", 4, "pipeline", "libp2p", 256, 1, (seat,)), 0) == device
+
+
+def test_nvidia_gpus_are_told_apart_by_their_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "nvidia-smi"
+    program.write_text(
+        f"""#!/bin/sh
+case "$1" in
+*bus_id) echo "GPU-aa, 00000000:01:00.0"; echo "GPU-bb, 00000000:0A:00.0";;
+*) echo "0, GPU-aa, 12282, 12000, 580.65, 8.9, {RTX}"; echo "1, GPU-bb, 12282, 12000, 580.65, 8.9, {RTX}";;
+esac"""
+    )
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    first, second = KnownGpu(RTX, "0000:01:00.0"), KnownGpu(RTX, "0000:0a:00.0")
+    monkeypatch.setenv(nvidia.DEVICE_VARIABLE, "GPU-bb")
+    rules = device_rules(Settings(home=tmp_path))
+    assert (rules.own_gpu, rules.other_gpus) == (second, (first,))
+    monkeypatch.setenv(nvidia.DEVICE_VARIABLE, nvidia.CPU)
+    rules = device_rules(Settings(home=tmp_path, gpus=("0",)))
+    assert (rules.own_gpu, rules.other_gpus) == (None, (second,))

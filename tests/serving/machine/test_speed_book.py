@@ -20,6 +20,7 @@ from meshinfer.serving.machine.speed_book import (
     wanted_kinds,
 )
 from meshinfer.testing.cards import model_card, node_card
+from meshinfer.testing.machines import cpu, gguf_model, speeds, with_llama
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
@@ -232,3 +233,17 @@ def test_a_file_of_another_format_counts_as_empty() -> None:
     assert SpeedBook.from_bytes(old, "m").machines == {}
     absurd = book.to_bytes().replace(b"1000000000.0", b"-1.0")
     assert SpeedBook.from_bytes(absurd, "m").machines == {}
+
+
+def test_each_engine_measures_the_kinds_that_it_runs() -> None:
+    held = [replace(gguf_model(4, 256, 512, engines=("llama",)), weight_kind="iq2_xxs", head_kind="q6_k")]
+    other = with_llama(node_card("other", 2**30), cpu(2**30, speeds(10, 100, "q5_k")))
+    assert list(wanted_kinds(held, [other], arithmetic=False, engine="llama")) == ["iq2_xxs", "q6_k", "q5_k"]
+    assert list(wanted_kinds(held, [other], arithmetic=False)) == [USUAL_KIND]
+
+
+def test_the_rate_of_the_disk_outlasts_later_probes_and_a_restart() -> None:
+    book = SpeedBook("machine")
+    book.measured(replace(report("q4_k"), disk_bytes_per_second=2e9), 0.0)
+    book.measured(report("q6_k"), 1.0)
+    assert SpeedBook.from_bytes(book.to_bytes(), "machine").present.disk_bytes_per_second == 2e9

@@ -1,0 +1,101 @@
+"""A stage on Vulkan and a stage on the CPU answer together, on real agents. The GPUs are Mesa's software renderer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import HTTP, MODEL, LocalMesh, client, get, local_mesh, wait_until
+from tests.engine.llama.tiny_models import tiny_model
+from tests.engine.llama.vulkan import vulkan_environment
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+LAYERS = 6
+LOAD_SECONDS = 600.0
+
+
+@pytest.fixture(scope="module")
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
+    """The node `gpu` has two GPUs, and `cpu` has none."""
+    environment, directory = vulkan_environment(gpus=2), tmp_path_factory.mktemp("vulkan")
+    file = tiny_model("qwen3moe", directory / "source", layers=LAYERS)
+    pulled = meshinfer("pull", str(file), "--as", MODEL, "--json", home=directory / "cpu", seconds=300)
+    assert pulled.returncode == 0, pulled.stderr
+    with local_mesh(directory, directory / "cpu" / "models", ("cpu",), "--engine", "llama") as started:
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in environment.items():
+                patch.setenv(name, value)
+            started.start("gpu")
+        started.wait_settled()
+        yield started
+
+
+def logprobs(mesh: LocalMesh, *seats: tuple[str, int, int, dict[str, Any]]) -> tuple[list[str], list[float]]:
+    """The greedy tokens and their log-probabilities on these (node, start, end, offload)."""
+    url = mesh.url("cpu")
+    previews = get(url, "/instance/previews", model_id=MODEL, context=256, concurrency=1)["previews"]
+    placement = next(each["placement"] for each in previews if not each["error"])
+    del placement["placement_id"]
+    placement["seats"] = [
+        {"node_id": mesh.node_id(name), "start": start, "end": end, "engine": "llama", "offload": offload}
+        for name, start, end, offload in seats
+    ]
+    posted = HTTP.post(f"{url}/instance", json={"placement": placement}, timeout=LOAD_SECONDS)
+    assert posted.status_code == 201, posted.text
+
+    def is_ready() -> bool:
+        instance = get(url, f"/instance/{posted.json()['instance_id']}")
+        assert instance["state"] != "broken", instance
+        return instance["state"] == "ready"
+
+    wait_until(is_ready, LOAD_SECONDS, "the instance is ready")
+    (choice,) = client(url).chat.completions.create(
+        model=MODEL, messages=[{"role": "user", "content": "Hello"}], temperature=0, max_tokens=6, logprobs=True
+    ).choices  # fmt: skip
+    assert get(url, f"/instance/{posted.json()['instance_id']}")["epoch"] == posted.json()["epoch"], "it was repaired"
+    mesh.delete_all("cpu")
+    assert choice.logprobs
+    assert choice.logprobs.content
+    return [each.token for each in choice.logprobs.content], [each.logprob for each in choice.logprobs.content]
+
+
+@pytest.fixture(scope="module")
+def on_cpu(mesh: LocalMesh) -> tuple[list[str], list[float]]:
+    return logprobs(mesh, ("cpu", 0, LAYERS, {}))
+
+
+def gpus(*layers: int, **experts: int) -> dict[str, Any]:
+    return {"gpus": [{"device_id": f"Vulkan{index}", "layers": count} for index, count in enumerate(layers)], **experts}
+
+
+def test_every_node_sees_the_devices(mesh: LocalMesh) -> None:
+    def backends() -> dict[str, list[str]]:
+        nodes = get(mesh.url("cpu"), "/topology")["nodes"].values()
+        return {node["name"]: [device["backend"] for device in node["devices"]] for node in nodes}
+
+    wait_until(
+        lambda: backends() == {"cpu": ["CPU"], "gpu": ["CPU", "Vulkan", "Vulkan"]}, 120, "the devices are listed"
+    )
+
+
+@pytest.mark.parametrize(
+    "seats",
+    [
+        pytest.param([("gpu", 0, 3, gpus(3)), ("cpu", 3, LAYERS, {})], id="Vulkan first"),
+        pytest.param([("cpu", 0, 3, {}), ("gpu", 3, LAYERS, gpus(3))], id="Vulkan last"),
+        pytest.param([("cpu", 0, 2, {}), ("gpu", 2, LAYERS, gpus(4, cpu_expert_layers=4))], id="experts in RAM"),
+        pytest.param([("gpu", 0, 4, gpus(1, 2, disk_expert_layers=3)), ("cpu", 4, LAYERS, {})], id="CPU, two GPUs and disk"),
+        pytest.param([("gpu", 0, LAYERS, gpus(4, cpu_expert_layers=3))], id="whole"),
+    ],
+)  # fmt: skip
+def test_stages_on_vulkan_give_the_tokens_of_the_cpu(
+    mesh: LocalMesh, on_cpu: tuple[list[str], list[float]], seats: list[tuple[str, int, int, dict[str, Any]]]
+) -> None:
+    tokens, values = logprobs(mesh, *seats)
+    assert tokens == on_cpu[0]
+    assert values == pytest.approx(on_cpu[1], abs=0.02)
+    assert values != on_cpu[1], "the same bits: the GPU has computed nothing"
