@@ -91,6 +91,16 @@ def test_another_kv_format_replaces_the_running_placement(
     assert (body or {}).get("kv_cache") == posted
 
 
+def test_an_engine_or_experts_on_the_disk_replace_a_placement_without_that_choice(agent: ScriptedAgent):
+    chosen = {**SAVED, "forced_engine": "llama", "allows_disk_experts": True}
+    assert load(agent, SAVED, "--engine", "auto") is None
+    assert load(agent, chosen, "--engine", "llama.cpp", "--experts-on-disk") is None
+    assert load(agent, chosen, "--engine", "mlx")["engine"] == "mlx"
+    assert load(agent, SAVED, "--experts-on-disk")["experts_on_disk"] is True
+    result = CliRunner().invoke(app, ["load", "tiny", "--engine", "gpu"])
+    assert (result.exit_code, "'gpu' is not an engine" in result.output) == (2, True)
+
+
 def test_an_unknown_kv_format_is_a_usage_error():
     result = CliRunner().invoke(app, ["load", "tiny", "--kv-cache", "q4_0"])
     assert result.exit_code == 2

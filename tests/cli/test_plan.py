@@ -89,6 +89,20 @@ def test_the_heading_names_the_format_that_all_nodes_store(planner: ScriptedAgen
     assert "KV cache for 4,096 tokens in f32" in run(planner).stdout
 
 
+def test_engines_devices_and_their_memory_are_shown(planner: ScriptedAgent):
+    pools = [{"name": name, "need_bytes": 2**30, "free_bytes": 2**31} for name in ("RAM", "Radeon")]
+    first, second = CHOICE["memory"]
+    mixed = {"runs_on": ["MLX on Apple M3", "llama.cpp on Radeon"], "memory": [first, second | {"pools": pools}]}
+    planner.says("/instance/previews", {"previews": [CHOICE | mixed | {"on_disk": "3 GiB of experts stay"}]})
+
+    shown = run(planner, "--engine", "llama", "--experts-on-disk").stdout
+
+    assert "anna: MLX on Apple M3\nben: llama.cpp on Radeon; RAM 1.00 GiB of 2.00 GiB, Radeon 1.00 GiB of" in shown
+    assert "3 GiB of experts stay" in shown
+    asked = parse_qs(urlsplit(planner.asked[-1][0]).query)
+    assert (asked["engine"], asked["experts_on_disk"][0].lower()) == (["llama"], "true")
+
+
 def test_nodes_that_share_layers_are_joined(planner: ScriptedAgent):
     planner.says("/instance/previews", {"previews": [plan_of((ANNA, 0, 6), (BEN, 0, 6), reason="faster")]})
     assert "anna + ben 0–5" in run(planner, "--strategy", "tensor").stdout
