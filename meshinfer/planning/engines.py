@@ -15,11 +15,6 @@ LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
 
 
-def has_gguf_files(card: ModelCard) -> bool:
-    """Whether the model or its draft model is stored as GGUF files, which nodes of earlier releases cannot read."""
-    return bool(card.engines or (card.draft and card.draft.engines))
-
-
 def engines_of(card: ModelCard) -> Engines:
     """The engines that run the model, and its draft model if it has one."""
     cards = (card, card.draft) if card.draft else (card,)
@@ -27,8 +22,11 @@ def engines_of(card: ModelCard) -> Engines:
 
 
 def can_read(node: NodeCard, card: ModelCard) -> bool:
-    """Whether the node's release knows the model's files."""
-    return node.reads_gguf or not has_gguf_files(card)
+    """Whether the node's release knows the files of the model and its draft model. It does if the node has stored them."""
+    if node.reads_gguf:
+        return True
+    stored = {held.digest for held in node.models}
+    return all(each.digest in stored for each in (card, card.draft) if each and each.engines)
 
 
 def offers(node: NodeCard, engine: str) -> bool:

@@ -28,7 +28,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.testing.machines import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from tests.planning.planning_cases import mesh
 
@@ -154,10 +154,26 @@ def test_impossible_wishes_get_one_sentence_with_the_remedy():
 
 
 def test_nodes_of_earlier_releases_get_no_seat_of_a_gguf_model():
-    old = replace(without_extra(PC), reads_gguf=False)
+    old = replace(without_extra(PC), reads_gguf=False, models=())
     assert best(SMALL, old, MAC).placement.node_ids == ("macbook",)
     assert "pc cannot read the GGUF files of phantom/model. Update meshinfer there." in refusal(MEDIUM, old, MAC)
-    assert best(replace(MEDIUM, engines=()), old).placement.node_ids == ("pc",)
+    assert plan(mesh(old, MAC), replace(MEDIUM, engines=()), Workload(), Constraints(), may_fetch=True).plans
+    assert best(MEDIUM, replace(old, models=PC.models)).placement.node_ids == ("pc",), "a program made this card"
+
+
+def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
+    cuda = Device("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000))
+    ram = replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM")
+    main = node_card("main", 11 * GIB, platform="Linux", kv_formats=True, speeds=speeds(350, 12_000, "q4g32"))
+    main = replace(with_llama(main, ram, cuda), pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
+    further = replace(main, node_id="second", name="second", main_node_id="main", devices=(cuda,), pools=())
+    assert best(SMALL, main).placement.engines == ("mlx",)
+    assert [(each.name, each.free_bytes) for each in best(MEDIUM, main).memory[0].pools] == [
+        ("RTX", 11 * GIB),
+        ("RAM", 27 * GIB),
+    ]
+    assert "the mesh has 11.00 GiB free" in refusal(EXPERTS, further, disk_experts="now")
+    assert seats(EXPERTS, main, further, engine="llama") == dict.fromkeys(("main", "second"), "llama.cpp on RTX")
 
 
 def test_experts_stay_on_the_disk_only_on_request_and_only_as_many_as_needed():

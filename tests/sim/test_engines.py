@@ -83,7 +83,7 @@ def test_a_node_of_an_earlier_release_neither_plans_nor_holds_a_gguf_model() -> 
     async def scenario(cluster: Cluster) -> None:
         old = cluster.node_of(elect(MODEL.model_id, [node.node_id for node in cluster.nodes])[0])
         assert old is not None
-        old.serving.this_node.announce(reads_gguf=False)
+        old.serving.this_node.announce(reads_gguf=False, models=())
         old.serving.planner.place = old.serving.planner.repair = None  # type: ignore[assignment]
         new = [node for node in cluster.nodes if node is not old]
         await cluster.until(lambda: not any(node.mesh.topology().by_id[old.node_id].reads_gguf for node in new))

@@ -47,7 +47,7 @@ from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.devices import RAM_POOL
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     ChannelLost,
@@ -350,7 +350,12 @@ class SeatRunners:
         micro_batches = predicted.micro_batches
         if any(hop.assumed for hop in predicted.hops):  # links that are not measured are assumed to be slow
             micro_batches = min(micro_batches, len(placement.stages))
-        fuses = all(fuses_attention(held.card, topology.by_id[node].arithmetic) for node in placement.node_ids)
+        fuses = all(
+            placement.kv_format != "f32"  # llama.cpp's flash attention has no float32
+            if placement.engine_of(seat) == LLAMA_ENGINE
+            else fuses_attention(held.card, topology.by_id[seat.node_id].arithmetic)
+            for seat in placement.seats
+        )
         compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
         compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
         rolls_back = all(topology.by_id[node].rolls_back for node in placement.node_ids)

@@ -74,6 +74,22 @@ def test_a_model_is_loaded_and_unloaded(start_node: Callable[..., Any], open_pag
         expect(page.get_by_text("No model is loaded.")).to_be_visible()
 
 
+def test_an_engine_can_be_chosen_once_a_node_has_a_second_one(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    with open_page(node, "#/models") as page:
+        page.get_by_role("button", name="Load …").click()
+        expect(page.get_by_text(re.compile("^MLX on "))).to_be_visible()
+        expect(page.get_by_label("Engine")).to_have_count(0)
+        node.run(lambda: node.backend.set_card(node.backend.node_id, engines=("mlx", "llama")))
+        with page.expect_request(re.compile(r"instance/previews\?.*engine=llama")):
+            page.get_by_label("Engine").select_option("llama")
+        with page.expect_request(lambda request: request.method == "POST") as posted:
+            page.get_by_role("button", name="Load", exact=True).click()
+        assert posted.value.post_data_json["engine"] == "llama"
+
+
 def test_a_model_is_not_loaded_with_the_plan_for_earlier_wishes(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):
