@@ -123,6 +123,17 @@ def any_model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
     return Model(subject, subject.write_model(tmp_path / "model"))
 
 
+slow_on_llama = pytest.mark.parametrize(
+    "any_model",
+    [
+        "mlx",
+        "exact",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("llama", "llama-state", "llama-window")),
+    ],
+    indirect=True,
+)
+
+
 class Pipeline:
     """The stages of a model in one process. Steps pass between them as plain buffers."""
 
@@ -247,6 +258,7 @@ def test_batched_sessions_get_the_tokens_of_the_whole_model(any_model: Model, cu
     assert max(len(step.rows) for step in pipeline.steps) > 1
 
 
+@slow_on_llama
 def test_a_seed_gives_the_same_tokens_alone_and_in_a_split_batch(any_model: Model):
     records, whole = sessions(10, Sampling(seed=7, temperature=2)), Pipeline(any_model, ())
     alone = [whole.run(record)[0] for record in records]
@@ -314,6 +326,7 @@ def test_a_recurrent_state_is_restored_from_a_snapshot(name: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("lost", range(3))
+@slow_on_llama
 def test_sessions_continue_with_the_same_tokens_after_a_failover(any_model: Model, lost: int):
     pipeline = Pipeline(any_model)
     begun = pipeline.run(*sessions(12), until=lambda: len(pipeline.steps) >= 14)
@@ -321,6 +334,7 @@ def test_sessions_continue_with_the_same_tokens_after_a_failover(any_model: Mode
     assert pipeline.fail_over(lost) == [any_model.greedy(prompt, 12) for prompt in PROMPTS]
 
 
+@slow_on_llama
 def test_preempted_sessions_continue_with_the_same_tokens(any_model: Model):
     pipeline, prompts = Pipeline(any_model, context=80), ([5, 6, 7], [8, 1])
     records = [replace(wanted(number, prompt, 170, GREEDY), guesses=False) for number, prompt in enumerate(prompts, 1)]

@@ -40,6 +40,7 @@ async def load_in_runner(directory: Path) -> tuple[Loaded | RunnerFailed, list[s
     return result, files
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not is_linux(), reason="lists the libraries of a process")
 async def test_a_runner_of_llama_cpp_does_not_load_mlx(tmp_path: Path):
     result, files = await load_in_runner(write_gguf_model("llama", tmp_path, layers=2))

@@ -30,6 +30,12 @@ def model(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
     return Model(KINDS[request.param], KINDS[request.param].write_model(tmp_path))
 
 
+def quick_for(kind: str) -> pytest.MarkDecorator:
+    """The test is marked as slow for the other kinds of models."""
+    kinds = [name if name == kind else pytest.param(name, marks=pytest.mark.slow) for name in KINDS]
+    return pytest.mark.parametrize("model", kinds, indirect=True)
+
+
 def prompt_of(seed: int, length: int) -> list[int]:
     return random.Random(seed).choices(range(3, 90), k=length)
 
@@ -50,6 +56,7 @@ def cached(pipeline: Pipeline) -> list[int]:
     return list(pipeline.origin.cached.values())
 
 
+@quick_for("state")
 def test_more_conversations_than_sequence_ids_stay_cached(model: Model, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
     pipeline, prompts = Pipeline(model, ()), [prompt_of(seed, 36) for seed in range(6)]
@@ -60,6 +67,7 @@ def test_more_conversations_than_sequence_ids_stay_cached(model: Model, monkeypa
     assert cached(pipeline) == [35]
 
 
+@quick_for("dense")
 def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
     monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 20_000)
@@ -72,6 +80,7 @@ def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkey
     assert cached(pipeline) == [37]
 
 
+@quick_for("window")
 def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
     """The prompt takes all cells that have left a window."""
 
@@ -92,6 +101,7 @@ def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
     np.testing.assert_allclose(logits_after([9] * 8), logits_after([]), atol=1e-4)
 
 
+@quick_for("state")
 def test_a_stage_takes_the_memory_that_is_planned(model: Model):
     card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
     needs = LlamaNeeds(card, 4096, 4, 8, "f32", snapshots=4)
@@ -100,7 +110,8 @@ def test_a_stage_takes_the_memory_that_is_planned(model: Model):
         assert most == pytest.approx(needs.on_cpu(start, end, NO_OFFLOAD).total, abs=4 * MIB)
 
 
-@pytest.mark.parametrize("context", [32, 256])
+@pytest.mark.parametrize("context", [32, pytest.param(256, marks=pytest.mark.slow)])
+@quick_for("window")
 def test_the_prefix_cache_moves_to_the_pool_of_a_new_epoch(model: Model, context: int):
     pipeline = Pipeline(model, ())
     pipeline.run(wanted(1, PROMPT, 2, GREEDY))
@@ -111,6 +122,7 @@ def test_the_prefix_cache_moves_to_the_pool_of_a_new_epoch(model: Model, context
     assert pipeline.run(wanted(3, long, 4, GREEDY)) == [model.greedy(long, 4)]
 
 
+@quick_for("dense")
 def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model: Model):
     pipeline, sizes = Pipeline(model, (), context=512), list[int]()
     for number, kv_format in enumerate(("f32", "f16", "q8"), 1):
