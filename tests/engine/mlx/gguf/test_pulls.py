@@ -21,8 +21,10 @@ from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.retired.gguf_conversion import convert_gguf
+from meshinfer_testing.hub_server import REVISION, hub_server
 from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
 from tests.models import gguf_kit
+from tests.models.hub_kit import forget_hub_settings, use_hub
 
 TINY = ModelId("tiny")
 
@@ -89,3 +91,22 @@ def test_a_converted_model_keeps_its_form_until_its_source_changes(store: ModelS
     shutil.move(shutil.copyfile(file, file.with_suffix(".new")), file)
     assert "now stored in GGUF format" in get(store, TINY)
     assert [path.read_bytes() for path in store.path(TINY).glob("model*")] == [file.read_bytes()]
+
+
+@pytest.mark.slow
+def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
+    store: ModelStore, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model_id = ModelId("owner/tiny")
+    with store.making(model_id, ProgressObserver()) as staging:
+        staging.begin(f"hub {model_id}@{REVISION}")
+        convert_into(file, staging, ProgressObserver())
+        converted = store.publish(staging, {}, describe, ProgressObserver())
+    forget_hub_settings(monkeypatch, tmp_path)
+    with hub_server({model_id: {"tiny-Q4_K_M.gguf": file}}) as hub:
+        use_hub(monkeypatch, hub.url)
+        assert (get(store, "hf.co/owner/tiny:Q4_K_M"), hub.served) == ("", [])
+        (store.path(model_id) / "model.safetensors").unlink()
+        assert "is repaired" in get(store, model_id)
+    (manifest,) = store.manifests()
+    assert (manifest.info, manifest.hub_source) == (converted, ""), "the hub does not have the converted files"
