@@ -23,7 +23,6 @@ from meshinfer.engine.interface import ComputeDevice, Engine, Sampler
 from meshinfer.engine.llama.cuts import layer_count
 from meshinfer.engine.llama.describe import check_runs, describe
 from meshinfer.system.cpu import thread_count
-from meshinfer.system.host import is_linux
 from meshinfer.system.memory import map_large_blocks
 from meshinfer.topology.placement import Offload
 
@@ -51,8 +50,7 @@ class LlamaEngine(Engine):
 
     def prepare(self) -> ComputeDevice:
         """No GPU is started here: each seat names its own."""
-        if is_linux():
-            map_large_blocks(_MAPPED_BLOCK_BYTES)
+        map_large_blocks(_MAPPED_BLOCK_BYTES)
         importlib.import_module("meshinfer.engine.llama.stage")
         threads = thread_count()
         timer = time.process_time if threads == 1 else time.perf_counter  # as in the speed probe
