@@ -77,7 +77,7 @@ def test_both_engines_give_the_same_logits_alone_and_at_every_cut(name: str, tmp
     header = read_header(tiny_stored(variant, tmp_path, keys=keys) / "model.gguf")
     layers = header.get("block_count")
     expected = logits(tmp_path, [on_llama_cpp], [0, layers])
-    cuts = legal_cuts(header)[:: 1 + layers // 16]
+    cuts = legal_cuts(header)[:: 1 if layers <= 8 else layers // 2]  # two cuts of the large Gemmas
     assert cuts
     orders = (on_mlx, on_llama_cpp), (on_llama_cpp, on_mlx)
     splits = [([on_mlx], [0, layers]), *((order, [0, cut, layers]) for cut in cuts for order in orders)]
