@@ -281,7 +281,10 @@ def _gemma(text: str, _: Any) -> list[Any]:
     """mlx-lm's parser knows no keys such as `-n`, and no names with dots."""
 
     def as_json(part: re.Match[str]) -> str:
-        return json.dumps(part[part.lastindex]) if part.lastindex else "null" if part[0] == "None" else part[0]
+        string, key = part.groups()
+        if part.lastindex:
+            return json.dumps(key.rstrip() if key else string)
+        return "null" if part[0] == "None" else part[0]
 
     calls: list[Any] = []
     while name := _GEMMA_NAME.search(text):

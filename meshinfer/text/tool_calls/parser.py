@@ -95,7 +95,12 @@ def arguments_text(arguments: Any) -> str | None:
             return None
     if arguments is None:
         arguments = {}
-    return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False)) if isinstance(arguments, dict) else None
+    if not isinstance(arguments, dict):
+        return None
+    try:
+        return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False, allow_nan=False))
+    except (TypeError, ValueError):  # some parsers read any literal of Python, such as `[...]`
+        return None
 
 
 def _restore_texts(entries: Sequence[Any], form: ParameterForm, text: str, tools: Definitions) -> None:
@@ -111,16 +116,18 @@ def _restore_texts(entries: Sequence[Any], form: ParameterForm, text: str, tools
     given = [entry["arguments"] for entry in entries if isinstance(entry.get("arguments"), dict)]
     if sum(map(len, given)) != sum(map(len, written.values())):  # the parser has read another form, or a key twice
         return
-    known = {tool["function"]["name"]: _properties(tool["function"]) for tool in tools}
+    known = {tool["function"]["name"]: tool["function"] for tool in tools}
     for entry in entries:
-        arguments = entry.get("arguments")
+        arguments, function = entry.get("arguments"), known.get(str(entry.get("name")), {})
         for key in arguments if isinstance(arguments, dict) else ():
-            exact, schema = (
-                written[key].popleft() if written[key] else None,
-                known.get(str(entry.get("name")), {}).get(key),
-            )
+            exact = written[key].popleft() if written[key] else None
+            schema = _properties(function).get(key)
             is_text = isinstance(schema, dict) and schema.get("type") == "string" and "enum" not in schema
-            if is_text and exact is not None and arguments[key] is not None:
+            if not is_text or exact is None:
+                continue
+            required = function["parameters"].get("required")
+            # Models write `null` for an optional argument that they leave out.
+            if arguments[key] is not None or (isinstance(required, list) and key in required):
                 arguments[key] = exact
 
 

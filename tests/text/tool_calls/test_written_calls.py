@@ -15,6 +15,7 @@ from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.process import vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.model import TextModel
+from meshinfer.text.tool_calls.parser import parse_calls
 from meshinfer.wire.requests import Generated
 from meshinfer_testing.text import tiny_tokenizer
 
@@ -84,7 +85,7 @@ def test_calls_of_lfm_need_not_be_python(arguments: str, expected: dict[str, Any
     [
         (
             model_of("<|tool_call><tool_call|><channel|>", *GEMMA),
-            f'<|channel>thought\nR<channel|>T<|tool_call>call:{NAME}{{-n:1,a:{{b c:[<|"|>d,e:<|"|>,None]}}}}<tool_call|>',
+            f'<|channel>thought\nR<channel|>T<|tool_call>call:{NAME}{{-n:1,a :{{b c:[<|"|>d,e:<|"|>,None]}}}}<tool_call|>',
             ("R", "T", [{"-n": 1, "a": {"b c": ["d,e:", None]}}]),
         ),
         (model_of("<channel|>", *GEMMA), "T<|channel>thought\n<channel|>", ("", "T", [])),
@@ -120,6 +121,22 @@ def test_calls_of_lfm_need_not_be_python(arguments: str, expected: dict[str, Any
 )
 def test_reasoning_text_and_calls_are_told_apart(model: TextModel, completion: str, expected: Any) -> None:
     assert read(model, completion) == expected
+
+
+@pytest.mark.parametrize("value", ["[...]", "{1, 2}", "[NaN]"])
+@pytest.mark.parametrize("parser", ["glm47", "pythonic"])
+def test_a_call_whose_arguments_cannot_be_json_stays_text(parser: str, value: str) -> None:
+    model = model_of("", parser=parser)
+    completion = model.call_format.write([(NAME, {"from": 7})]).replace(">7<", f">{value}<").replace("=7", f"={value}")
+    assert read(model, completion) == ("", completion, [])
+
+
+@pytest.mark.parametrize(("required", "expected"), [(["text"], "null"), ([], None)])
+def test_null_is_a_text_for_a_required_string(required: list[str], expected: str | None) -> None:
+    tools = [{"function": {"name": NAME, "parameters": {"properties": PROPERTIES, "required": required}}}]
+    text = f"<function={NAME}>\n<parameter=text>\nnull\n</parameter>\n</function>"
+    (call,) = parse_calls(model_of("", parser="qwen3_coder").call_format, text, tools)
+    assert json.loads(call.arguments) == {"text": expected}
 
 
 ATEM = f'to={NAME}<|message|><atem:function_calls>\n<atem:invoke name="{NAME}">\n</atem:invoke>\n</atem:function_calls>'
