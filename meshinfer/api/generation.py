@@ -178,7 +178,7 @@ class Generation:
                     "logit_bias", f"'logit_bias' names token {token_id}", expected=f"ids below {card.vocab_size}"
                 )
 
-        sampling = {**model.usual_sampling, **ask.sampling}
+        sampling = model.sampling_with(ask.sampling)
         if ask.dry_breakers:
             breakers = partial(model.breaker_bits, ask.dry_breakers)
             sampling["dry_breakers"] = await trio.to_thread.run_sync(breakers, abandon_on_cancel=True)

@@ -17,6 +17,9 @@ from meshinfer.wire.records import PromptOutline
 _MARKER_TOKENS = 16
 """The end of a prompt in which a marker and whitespace after it are looked for."""
 
+MAX_BIASED_TOKENS = 1024
+"""The limit of `wire.records.Sampling`."""
+
 
 class TextSide:
     """A model's text processing. Thread-safe."""
@@ -136,6 +139,15 @@ class TextSide:
         """The text of a prompt, with the names of special tokens."""
         texts = map(self.token_text, token_ids)
         return b"".join(data or name.encode() for name, data in texts).decode("utf-8", "replace")
+
+    def sampling_with(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """`usual_sampling` with the fields that a client has given. Its logit bias replaces the model's token by token."""
+        sampling = {**self.usual_sampling, **given}
+        if "logit_bias" in given and (usual := self.usual_sampling.get("logit_bias")):
+            biases = dict(given["logit_bias"])
+            others = (entry for entry in usual if entry[0] not in biases)
+            sampling["logit_bias"] = (*biases.items(), *others)[:MAX_BIASED_TOKENS]
+        return sampling
 
     def detokeniser(self, *, continues: bool = False) -> Detokeniser:
         """A new detokenizer, for one completion."""

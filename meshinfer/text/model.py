@@ -47,7 +47,7 @@ from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import MAX_BIASED_TOKENS, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import (
     TokenizerFacts,
@@ -64,8 +64,6 @@ from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64
 """The limit of `wire.records.OpenSession`."""
-_MAX_BIASED_TOKENS = 1024
-"""The limit of `wire.records.Sampling`."""
 
 _SAMPLING_LIMITS = {"temperature": 10, "top_p": 1, "top_k": 2**31 - 1, "min_p": 1}
 """Upper limits for a model's suggested sampling. The suggested repetition penalty is ignored: it would change completions at temperature 0."""
@@ -243,9 +241,8 @@ class TextModel(TextSide):
         end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
         if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
-        rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments)).partition(end_of_text)[
-            0
-        ]
+        rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments))
+        rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
         return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids
@@ -381,5 +378,5 @@ def _suppression(generation_config: Mapping[str, Any], llama: LlamaTokenizer | N
     listed = generation_config.get("suppress_tokens")
     if llama is None or not isinstance(listed, list):
         return {}
-    ids = [each for each in listed if type(each) is int and 0 <= each < llama.size][:_MAX_BIASED_TOKENS]
+    ids = [each for each in listed if type(each) is int and 0 <= each < llama.size][:MAX_BIASED_TOKENS]
     return {"logit_bias": tuple((each, -100.0) for each in ids)} if ids else {}

@@ -23,7 +23,7 @@ from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufHeader, GgufValueT
 from meshinfer.system.files import sync
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
-from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_convertible, tokenizer_of
+from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, tokenizer_of
 from meshinfer.text.harmony import MESSAGE_ENDS
 
 NEEDS_LLAMA = "needs_llama"
@@ -40,11 +40,6 @@ _ENDS_OF_TURN = frozenset((
 _SAMPLING = {"temp": "temperature", "top_p": "top_p", "top_k": "top_k", "min_p": "min_p"}
 _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
 """The tokens of a file that does not name them."""
-
-
-def needs_llama(metadata: Mapping[str, Any]) -> bool:
-    """Whether only llama.cpp can tokenize for the model with this metadata."""
-    return not is_convertible(metadata)
 
 
 def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = False) -> tuple[str, ...]:
@@ -133,9 +128,8 @@ def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) 
     bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
     others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
     if any(sign in metadata["tokenizer.ggml.tokens"] for sign in ("<|message|>", "<|flush|>")):
-        others = [
-            index for index in others if index not in map(control.get, MESSAGE_ENDS)
-        ]  # several messages follow each other
+        # Several messages follow each other.
+        others = [index for index in others if index not in map(control.get, MESSAGE_ENDS)]
     ends = list(dict.fromkeys(index for index in (eos, *others) if index is not None))
     suggested = {name: metadata.get(f"general.sampling.{key}") for key, name in _SAMPLING.items()}
     # The file contains a float32: 0.949999988 stands for 0.95.

@@ -75,6 +75,9 @@ def test_named_templates_and_suggested_sampling_apply(tmp_path: Path) -> None:
     model = TextModel.load(tmp_path)
     assert [model.prompt_text(model.render_chat(CHAT, tools=tools)) for tools in (None, [{}])] == ["plain", "tools"]
     assert model.usual_sampling == {"temperature": 0.6, "top_p": 0.95, "top_k": 20, "logit_bias": ((7, -100.0),)}
+    for given, merged in (((), ((7, -100.0),)), (((3, 1.0),), ((3, 1.0), (7, -100.0))), (((7, 1.0),), ((7, 1.0),))):
+        sampling = model.sampling_with({"top_k": 5, "logit_bias": given})
+        assert sampling == {"temperature": 0.6, "top_p": 0.95, "top_k": 5, "logit_bias": merged}
 
 
 def test_a_file_without_tokens_is_refused(tmp_path: Path) -> None:
