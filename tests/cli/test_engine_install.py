@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -97,12 +99,14 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Index]:
 
 
 @pytest.fixture
-def installed(monkeypatch: pytest.MonkeyPatch) -> list[Backend]:
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Backend]:
     """The backends of the wheels that pip was given, on a gaming PC without a compiler."""
     backends: list[Backend] = []
 
     def pip(*arguments: str) -> None:
-        backends.extend(wheels.wheel_backend(Path(each)) for each in arguments if each.endswith(".whl"))
+        if arguments[-1].endswith(".whl"):
+            backends.append(wheels.wheel_backend(Path(arguments[-1])))
+            monkeypatch.setenv("PYTHONPATH", str(shutil.copy(arguments[-1], tmp_path / "installed.zip")))
 
     monkeypatch.setattr(install, "install_packages", pip)
     monkeypatch.setattr(install, "installed_backend", lambda: backends[-1] if backends else None)
@@ -144,8 +148,42 @@ def test_an_installed_build_that_no_longer_loads_is_replaced(index: Index, insta
     (tmp_path / "llama_cpp.py").write_text("raise OSError('libcublas.so.13 is missing')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     index.add("vulkan", "vulkan")
-    assert "The installed cuda build is replaced" in run().stderr
+    assert "The installed cuda build does not work" in run().stderr
     assert installed == [Backend.CUDA, Backend.VULKAN]
+
+
+def test_an_installed_build_that_finds_no_gpu_is_replaced(index: Index, installed):
+    index.add("cu130", "cuda", gpu=False), index.add("vulkan", "vulkan")
+    run("--backend", "cuda")
+    assert "The installed cuda build does not work: it finds no GPU" in run().stderr
+    assert installed == [Backend.CUDA, Backend.VULKAN]
+
+
+def test_a_build_that_finds_a_gpu_stays_although_its_libraries_were_not_seen(index: Index, installed):
+    index.add("rocm72", "hip"), index.add("cpu")
+    run("--backend", "rocm")
+    assert run().stdout == "llama.cpp is installed, built for rocm.\n"
+    assert installed == [Backend.ROCM]
+
+
+def test_a_build_for_the_cpu_gives_way_to_metal(index: Index, installed, monkeypatch):
+    monkeypatch.setattr(install, "this_machine", lambda: Machine("darwin", is_arm=True))
+    index.add("cpu"), index.add("metal", "metal")
+    run("--backend", "cpu"), run()
+    assert installed == [Backend.CPU, Backend.METAL]
+
+
+def test_a_build_of_an_earlier_cuda_is_not_taken_from_the_cache(index: Index, tmp_path: Path, monkeypatch):
+    (nvcc := tmp_path / "nvcc").touch(0o755)
+    wheel = index.add("elsewhere", "cuda")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("CXX", "g++")
+    monkeypatch.setattr(
+        wheels, "_compile", lambda _, scratch, log, __: (shutil.copy(wheel, scratch), log.touch(), 0)[2]
+    )
+    assert wheels.build_wheel(Backend.CUDA) == wheels.compiled_wheel(Backend.CUDA)
+    os.utime(nvcc, (1, 1))
+    assert wheels.compiled_wheel(Backend.CUDA) is None
 
 
 def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):

@@ -127,16 +127,18 @@ def test_wheels_for_another_python_are_named(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)  # pip takes a minute of CPU time
 def test_a_laptop_without_internet_gets_meshinfer_with_one_line(tmp_path: Path):
     share = [sys.executable, "-m", "meshinfer.cli", "share", "--host", "127.0.0.1", "--port", "0"]
     with subprocess.Popen(share, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
         line = server.stdout.readline()
         path = f"{sys.base_prefix}/bin{os.pathsep}{os.defpath}"
-        installed = subprocess.run(
-            ["sh", "-c", line], env={"HOME": str(tmp_path), "PATH": path}, capture_output=True, text=True, check=False
-        )
-        server.send_signal(signal.SIGINT)
+        environment = {"HOME": str(tmp_path), "PATH": path}
+        try:
+            installed = subprocess.run(["sh", "-c", line], env=environment, capture_output=True, text=True, check=False)
+        finally:  # also after a timeout, which would otherwise wait for the server for ever
+            server.send_signal(signal.SIGINT)
     assert installed.returncode == 0, installed.stderr
     command = tmp_path / ".local" / "bin" / "meshinfer"
     done = subprocess.run([command, "version"], env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=True)

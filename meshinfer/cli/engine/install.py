@@ -41,9 +41,11 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
     Raises:
         MeshinferError: no build works.
     """
-    machine, present = this_machine(), None if compiles else _working_backend()
+    machine, present = this_machine(), None if compiles else _working_backend(is_chosen=backend is not None)
     builds = [build_of(backend, machine)] if backend else builds_for(machine)
     backends = [build.backend for build in builds]
+    if backend is None and present is not None and present not in (*backends, Backend.CPU):
+        backends.insert(0, present)  # it finds a GPU, with libraries that `this_machine` does not see
     if present is not None and present in backends:
         builds = builds[: backends.index(present)]
     if builds:
@@ -62,14 +64,18 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
     return installed
 
 
-def _working_backend() -> Backend | None:
-    """The installed backend, unless it has stopped working, such as after an update of CUDA."""
+def _needs_gpu(backend: Backend, *, is_chosen: bool) -> bool:
+    return not is_chosen and backend not in (Backend.CPU, Backend.METAL)
+
+
+def _working_backend(*, is_chosen: bool) -> Backend | None:
+    """The installed backend, unless it has stopped working, such as after an update of CUDA or with another GPU."""
     if (backend := installed_backend()) is not None:
         try:
-            wheels.try_library(needs_gpu=False)
+            wheels.try_library(needs_gpu=_needs_gpu(backend, is_chosen=is_chosen))
         except MeshinferError as error:
             err.print(
-                printable(f"The installed {backend} build is replaced: {error.what}."), markup=False, soft_wrap=True
+                printable(f"The installed {backend} build does not work: {error.what}."), markup=False, soft_wrap=True
             )
             return None
     return backend
@@ -94,7 +100,7 @@ def _first_working(builds: Sequence[Build], index: str, *, is_chosen: bool) -> P
             continue
         try:
             wheel = _compiled(build.backend) if compiles else _fetched(index, build.folder)
-            wheels.try_wheel(wheel, needs_gpu=not is_chosen and build.backend not in (Backend.CPU, Backend.METAL))
+            wheels.try_wheel(wheel, needs_gpu=_needs_gpu(build.backend, is_chosen=is_chosen))
         except (MeshinferError, OSError) as error:
             why = error.what if isinstance(error, MeshinferError) else str(error)
             what = f"No {build.backend} build" if compiles else f"No {build.backend} wheel"

@@ -10,6 +10,7 @@ import os
 import platform
 import re
 import shlex
+import shutil
 import sys
 import tempfile
 import zipfile
@@ -26,7 +27,7 @@ from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.units import GIB
-from meshinfer.cli.engine.builds import LIBRARIES, WHEEL_FLAGS, Backend, backend_of, missing_tool
+from meshinfer.cli.engine.builds import COMPILERS, LIBRARIES, WHEEL_FLAGS, Backend, backend_of, missing_tool
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.sources.http_download import download, one_line, open_client
 from meshinfer.system.cpu import cpu_flags, usable_cores
@@ -157,7 +158,10 @@ def compiled_wheel(backend: Backend) -> Path | None:
 def _build_directory(backend: Backend) -> Path:
     arguments = cmake_arguments(backend)
     processor = [] if "-DGGML_NATIVE=OFF" in arguments else sorted(cpu_flags())
-    return _directory(f"{backend}-compiled-{_short_digest(repr((arguments, platform.libc_ver(), processor)))}")
+    facts: tuple[object, ...] = arguments, platform.libc_ver(), processor
+    if backend in (Backend.CUDA, Backend.ROCM) and (compiler := shutil.which(COMPILERS[backend])):
+        facts += (Path(compiler).stat().st_mtime,)  # a build needs the runtime libraries of its own toolkit
+    return _directory(f"{backend}-compiled-{_short_digest(repr(facts))}")
 
 
 def build_wheel(backend: Backend, report: Report = lambda _done, _total: None) -> Path:
