@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
@@ -17,7 +18,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.election import elect
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.machines import as_gguf, cpu, gpu, with_llama
+from meshinfer.testing.machines import as_gguf, cpu, gpu, speeds, with_llama
 from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
@@ -77,6 +78,24 @@ def test_a_forced_engine_outlasts_a_repair_and_a_restart() -> None:
         assert placement(again).engines == ("llama",)
 
     simulate(cluster_of(MODEL, with_gpu), scenario, 2)
+
+
+@pytest.mark.slow
+def test_a_busy_model_moves_to_a_gpu_once_that_is_measured() -> None:
+    model = replace(MODEL, weight_kind="q4g64")
+    slow = speeds(32 * MIB / SPEED.step_seconds / 1e9, 100, "q4g64")
+
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        assert await answers(cluster, node, 10, 3, Workload(256, 1))
+        assert placement(node).engines == ("mlx",)
+        first, second = node.serving.this_node.own_card().devices
+        node.serving.this_node.announce(devices=(first, replace(second, speeds=speeds(300, 9000, "q4g64"))))
+        while placement(node).engines == ("mlx",) and trio.current_time() < 120:
+            assert await answers(cluster, node, 10, 240, Workload(256, 1))
+        assert placement(node).seats[0].offload.gpu_layers == 4
+
+    simulate(cluster_of(model, lambda card: replace(with_gpu(card), speeds=slow)), scenario, 1)
 
 
 def test_a_node_of_an_earlier_release_neither_plans_nor_holds_a_gguf_model() -> None:

@@ -116,7 +116,7 @@ class SlowPlacements:
             return False
         node, staying = self._this_node, self._this_node.staying()
         return (
-            len(staying) > 1
+            (len(staying) > 1 or bool(node.own_card().devices))  # a lone node may change its engine or devices
             and node.node_id in possible_planners(node, instance.placement.model_id)
             and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it
             and node.is_usable(instance)
