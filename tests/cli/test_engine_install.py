@@ -23,19 +23,20 @@ from typer.testing import CliRunner
 from meshinfer.base.errors import MissingExtra
 from meshinfer.cli import extras as offer
 from meshinfer.cli.app import app
-from meshinfer.cli.engine import builds, install, wheels
-from meshinfer.cli.engine.builds import Backend, Machine, builds_for
+from meshinfer.cli.engine import install, wheels
 from meshinfer.cli.share.wheels import needed, pack
 from meshinfer.cli.terminal import err
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.system import llama_builds
+from meshinfer.system.llama_builds import BuildHost, LlamaBackend, builds_for
 from meshinfer.system.nvidia import Gpu
 
 WHEEL = f"llama_cpp_python-{LLAMA_VERSION}-py3-none-any.whl"
 
 
-def nvidia_pc(driver: float, capability: float, *runtimes: int, system: str = "linux") -> Machine:
+def nvidia_pc(driver: float, capability: float, *runtimes: int, system: str = "linux") -> BuildHost:
     gpu = Gpu(0, "GPU-0", "GeForce", driver=driver, capability=capability)
-    return Machine(system, nvidia_gpus=(gpu,), cuda_runtimes=frozenset(runtimes), has_gpu=True, has_vulkan=True)
+    return BuildHost(system, nvidia_gpus=(gpu,), cuda_runtimes=frozenset(runtimes), has_gpu=True, has_vulkan=True)
 
 
 GAMING_PC = nvidia_pc(581.1, 8.9, 13)
@@ -44,13 +45,13 @@ GAMING_PC = nvidia_pc(581.1, 8.9, 13)
 @pytest.mark.parametrize(
     ("machine", "folders"),
     [
-        (Machine("darwin", is_arm=True), ["metal"]),
-        (Machine("linux"), ["cpu"]),
-        (Machine("linux", has_vulkan=True), ["cpu"]),
-        (Machine("linux", has_gpu=True, has_vulkan=True), ["vulkan", "cpu"]),
-        (Machine("linux", has_gpu=True, has_vulkan=True, has_rocm=True), ["rocm72", "vulkan", "cpu"]),
-        (Machine("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["hip-radeon", "vulkan", "cpu"]),
-        (Machine("linux", runs_wheels=False), [""]),
+        (BuildHost("darwin", is_arm=True), ["metal"]),
+        (BuildHost("linux"), ["cpu"]),
+        (BuildHost("linux", has_vulkan=True), ["cpu"]),
+        (BuildHost("linux", has_gpu=True, has_vulkan=True), ["vulkan", "cpu"]),
+        (BuildHost("linux", has_gpu=True, has_vulkan=True, has_rocm=True), ["rocm72", "vulkan", "cpu"]),
+        (BuildHost("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["hip-radeon", "vulkan", "cpu"]),
+        (BuildHost("linux", runs_wheels=False), [""]),
         (GAMING_PC, ["cu130", "vulkan", "cpu"]),
         (nvidia_pc(581.1, 8.9, system="win32"), ["vulkan", "cpu"]),
         (nvidia_pc(581.1, 6.1, 12, 13), ["cu124", "vulkan", "cpu"]),
@@ -58,7 +59,7 @@ GAMING_PC = nvidia_pc(581.1, 8.9, 13)
         (nvidia_pc(600.0, 12.0, 11), ["", "vulkan", "cpu"]),
     ],
 )
-def test_the_builds_of_a_machine(machine: Machine, folders: list[str]):
+def test_the_builds_of_a_machine(machine: BuildHost, folders: list[str]):
     assert [build.folder for build in builds_for(machine)] == folders
 
 
@@ -99,9 +100,9 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Index]:
 
 
 @pytest.fixture
-def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Backend]:
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[LlamaBackend]:
     """The backends of the wheels that pip was given, on a gaming PC without a compiler."""
-    backends: list[Backend] = []
+    backends: list[LlamaBackend] = []
 
     def pip(*arguments: str) -> None:
         if arguments[-1].endswith(".whl"):
@@ -111,7 +112,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Backend]:
     monkeypatch.setattr(install, "install_packages", pip)
     monkeypatch.setattr(install, "installed_backend", lambda: backends[-1] if backends else None)
     monkeypatch.setattr(install, "this_machine", lambda: GAMING_PC)
-    monkeypatch.setattr(builds, "shutil", SimpleNamespace(which=lambda _: None))
+    monkeypatch.setattr(llama_builds, "shutil", SimpleNamespace(which=lambda _: None))
     monkeypatch.delenv("CXX", raising=False)
     return backends
 
@@ -124,7 +125,7 @@ def test_the_wheel_for_the_gpu_is_installed_once(index: Index, installed):
     index.add("cu130", "cuda"), index.add("cpu")
     for _ in range(2):
         assert run().stdout == "llama.cpp is installed, built for cuda.\n"
-    assert installed == [Backend.CUDA]
+    assert installed == [LlamaBackend.CUDA]
 
 
 @pytest.mark.parametrize(
@@ -140,37 +141,37 @@ def test_a_wheel_that_fails_its_trial_gives_way_to_the_next(index: Index, instal
     monkeypatch.setattr(wheels, "cpu_flags", lambda: frozenset({"avx2"}))
     index.add("cu130", "cuda", **fault), index.add("vulkan", "vulkan")
     assert reason in run().stderr
-    assert installed == [Backend.VULKAN]
+    assert installed == [LlamaBackend.VULKAN]
 
 
 def test_an_installed_build_that_no_longer_loads_is_replaced(index: Index, installed, tmp_path: Path, monkeypatch):
-    installed.append(Backend.CUDA)
+    installed.append(LlamaBackend.CUDA)
     (tmp_path / "llama_cpp.py").write_text("raise OSError('libcublas.so.13 is missing')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     index.add("vulkan", "vulkan")
     assert "The installed cuda build does not work" in run().stderr
-    assert installed == [Backend.CUDA, Backend.VULKAN]
+    assert installed == [LlamaBackend.CUDA, LlamaBackend.VULKAN]
 
 
 def test_an_installed_build_that_finds_no_gpu_is_replaced(index: Index, installed):
     index.add("cu130", "cuda", gpu=False), index.add("vulkan", "vulkan")
     run("--backend", "cuda")
     assert "The installed cuda build does not work: it finds no GPU" in run().stderr
-    assert installed == [Backend.CUDA, Backend.VULKAN]
+    assert installed == [LlamaBackend.CUDA, LlamaBackend.VULKAN]
 
 
 def test_a_build_that_finds_a_gpu_stays_although_its_libraries_were_not_seen(index: Index, installed):
     index.add("rocm72", "hip"), index.add("cpu")
     run("--backend", "rocm")
     assert run().stdout == "llama.cpp is installed, built for rocm.\n"
-    assert installed == [Backend.ROCM]
+    assert installed == [LlamaBackend.ROCM]
 
 
 def test_a_build_for_the_cpu_gives_way_to_metal(index: Index, installed, monkeypatch):
-    monkeypatch.setattr(install, "this_machine", lambda: Machine("darwin", is_arm=True))
+    monkeypatch.setattr(install, "this_machine", lambda: BuildHost("darwin", is_arm=True))
     index.add("cpu"), index.add("metal", "metal")
     run("--backend", "cpu"), run()
-    assert installed == [Backend.CPU, Backend.METAL]
+    assert installed == [LlamaBackend.CPU, LlamaBackend.METAL]
 
 
 def test_a_build_of_an_earlier_cuda_is_not_taken_from_the_cache(index: Index, tmp_path: Path, monkeypatch):
@@ -181,9 +182,9 @@ def test_a_build_of_an_earlier_cuda_is_not_taken_from_the_cache(index: Index, tm
     monkeypatch.setattr(
         wheels, "_compile", lambda _, scratch, log, __: (shutil.copy(wheel, scratch), log.touch(), 0)[2]
     )
-    assert wheels.build_wheel(Backend.CUDA) == wheels.compiled_wheel(Backend.CUDA)
+    assert wheels.build_wheel(LlamaBackend.CUDA) == wheels.compiled_wheel(LlamaBackend.CUDA)
     os.utime(nvcc, (1, 1))
-    assert wheels.compiled_wheel(Backend.CUDA) is None
+    assert wheels.compiled_wheel(LlamaBackend.CUDA) is None
 
 
 def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):
@@ -196,7 +197,7 @@ def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):
     assert "The GPU is not used" in result.stderr
     wheel.write_bytes(whole)
     run()
-    assert installed == [Backend.CPU, Backend.CUDA]
+    assert installed == [LlamaBackend.CPU, LlamaBackend.CUDA]
 
 
 def test_without_a_wheel_and_a_compiler_the_error_names_both_remedies(index: Index, installed):
@@ -210,7 +211,7 @@ def test_a_chosen_backend_needs_no_gpu_and_a_failure_keeps_what_is_installed(ind
     index.add("vulkan", "vulkan", gpu=False)
     assert run("--backend", "Vulkan").exit_code == 0
     assert run("--backend", "rocm").exit_code == 1
-    assert installed == [Backend.VULKAN]
+    assert installed == [LlamaBackend.VULKAN]
 
 
 def test_without_a_wheel_it_compiles_with_progress_and_only_once(index: Index, installed, tmp_path, monkeypatch):
@@ -227,7 +228,7 @@ shutil.copy({str(wheel)!r}, next(each for each in sys.argv if "--wheel-dir" in e
     monkeypatch.setenv("CMAKE_ARGS", "-DGGML_BLAS=ON")
     assert "compiling llama.cpp for cpu: 50 %" in run().stderr
     assert "compiling" not in run("--compile", "--backend", "cpu").stderr
-    assert installed == [Backend.CPU, Backend.CPU]
+    assert installed == [LlamaBackend.CPU, LlamaBackend.CPU]
     (arguments,) = calls.read_text().splitlines()
     assert arguments.endswith(";-DGGML_BLAS=ON")
 

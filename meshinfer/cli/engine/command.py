@@ -9,11 +9,11 @@ from typing import Annotated
 import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.cli.engine.builds import Backend, installed_backend
 from meshinfer.cli.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.terminal import Table, out, print_json
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
+from meshinfer.system.llama_builds import LlamaBackend
 from meshinfer.topology.placement import DEFAULT_ENGINE
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -24,6 +24,8 @@ app = App(help="List the engines, and install llama.cpp as a second one.", no_ar
 @app.command("list")
 def list_engines(as_json: JsonOption = False) -> None:
     """List the engines, and whether this machine has them."""
+    from meshinfer.cli.engine.install import installed_backend
+
     backend = installed_backend()
     mlx = next((each.version for each in metadata.distributions(name="mlx")), "")
     engines = [
@@ -46,7 +48,7 @@ def install(
         str, typer.Argument(metavar="[ENGINE]", help="llama, the only optional one.", show_default=False)
     ] = LLAMA,
     backend: Annotated[
-        Backend | None,
+        LlamaBackend | None,
         typer.Option("--backend", case_sensitive=False, help="Take this one, not the best that works here."),
     ] = None,
     compiles: Annotated[bool, typer.Option("--compile", help="Compile it, with the options in CMAKE_ARGS.")] = False,
@@ -73,7 +75,7 @@ def install(
     out.print(f"llama.cpp is installed, built for {installed}.")
 
 
-def _install_file(wheel: Path) -> Backend:
+def _install_file(wheel: Path) -> LlamaBackend:
     from meshinfer.cli.engine.install import install_requirements, install_wheel
     from meshinfer.cli.engine.wheels import try_wheel, wheel_backend
 

@@ -7,30 +7,32 @@ until another build has passed its trial.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from importlib import metadata
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.cli.engine import wheels
-from meshinfer.cli.engine.builds import (
-    Backend,
-    Build,
-    build_of,
-    builds_for,
-    installed_backend,
-    missing_tool,
-    this_machine,
-)
 from meshinfer.cli.progress import bars
 from meshinfer.cli.terminal import Steps, err, printable
+from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
-from meshinfer.system.host import is_linux, is_macos
 from meshinfer.system.installer import install_packages
+from meshinfer.system.llama_builds import (
+    LlamaBackend,
+    LlamaBuild,
+    backend_of,
+    build_of,
+    builds_for,
+    missing_tool,
+    this_machine,
+    tool_advice,
+)
 
 REQUIREMENTS = ("diskcache>=5.6.1",)
 """What the binding imports beyond meshinfer's own requirements."""
 
 
-def install_llama(backend: Backend | None = None, *, index: str = "", compiles: bool = False) -> Backend:
+def install_llama(backend: LlamaBackend | None = None, *, index: str = "", compiles: bool = False) -> LlamaBackend:
     """Install llama.cpp, unless this machine has its best build already. Returns the backend that it has then.
 
     Args:
@@ -44,7 +46,7 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
     machine, present = this_machine(), None if compiles else _working_backend(is_chosen=backend is not None)
     builds = [build_of(backend, machine)] if backend else builds_for(machine)
     backends = [build.backend for build in builds]
-    if backend is None and present is not None and present not in (*backends, Backend.CPU):
+    if backend is None and present is not None and present not in (*backends, LlamaBackend.CPU):
         backends.insert(0, present)  # it finds a GPU, with libraries that `this_machine` does not see
     if present is not None and present in backends:
         builds = builds[: backends.index(present)]
@@ -56,19 +58,27 @@ def install_llama(backend: Backend | None = None, *, index: str = "", compiles: 
     if found is None:
         raise MeshinferError("llama.cpp could not be installed, for the reasons above", do=_remedy(backends[-1]))
     installed = install_wheel(found)
-    if installed is Backend.CPU and backend is None and machine.has_gpu and not is_macos():
-        advice = "its driver's Vulkan package" + (" (Debian: mesa-vulkan-drivers)" if is_linux() else "")
+    if installed is LlamaBackend.CPU and backend is None and machine.has_gpu:
+        advice = "its driver's Vulkan package (Debian: mesa-vulkan-drivers)"
         err.print(
             f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
         )
     return installed
 
 
-def _needs_gpu(backend: Backend, *, is_chosen: bool) -> bool:
-    return not is_chosen and backend not in (Backend.CPU, Backend.METAL)
+def _needs_gpu(backend: LlamaBackend, *, is_chosen: bool) -> bool:
+    return not is_chosen and backend not in (LlamaBackend.CPU, LlamaBackend.METAL)
 
 
-def _working_backend(*, is_chosen: bool) -> Backend | None:
+def installed_backend() -> LlamaBackend | None:
+    """The backend of the extra `llama`; None if that is not installed."""
+    if LLAMA not in installed_extras():
+        return None
+    libraries = Path(str(metadata.distribution(LLAMA_PACKAGE).locate_file("llama_cpp/lib")))
+    return backend_of([path.name for path in libraries.glob("*")])
+
+
+def _working_backend(*, is_chosen: bool) -> LlamaBackend | None:
     """The installed backend, unless it has stopped working, such as after an update of CUDA or with another GPU."""
     if (backend := installed_backend()) is not None:
         try:
@@ -86,16 +96,16 @@ def install_requirements() -> None:
     install_packages("--quiet", *REQUIREMENTS)
 
 
-def install_wheel(wheel: Path) -> Backend:
+def install_wheel(wheel: Path) -> LlamaBackend:
     """Replace the installed build with a wheel that has passed its trial."""
     install_packages("--quiet", "--no-deps", "--force-reinstall", str(wheel))
     return wheels.wheel_backend(wheel)
 
 
-def _first_working(builds: Sequence[Build], index: str, *, is_chosen: bool) -> Path | None:
+def _first_working(builds: Sequence[LlamaBuild], index: str, *, is_chosen: bool) -> Path | None:
     """The first wheel that passes its trial. Tells why each one before it does not."""
     ways = [(build, compiles) for build in builds for compiles in (False, True)]
-    for build, compiles in sorted(ways, key=lambda way: (way[0].backend is Backend.CPU, way[1])):
+    for build, compiles in sorted(ways, key=lambda way: (way[0].backend is LlamaBackend.CPU, way[1])):
         if not compiles and not (index and build.folder):
             continue
         try:
@@ -117,7 +127,7 @@ def _fetched(index: str, folder: str) -> Path:
         return wheels.fetch_wheel(index, folder, lambda done, total: show(Progress(what, done, total)))
 
 
-def _compiled(backend: Backend) -> Path:
+def _compiled(backend: LlamaBackend) -> Path:
     if wheel := wheels.compiled_wheel(backend):
         return wheel
     with Steps() as steps:
@@ -128,16 +138,12 @@ def _compiled(backend: Backend) -> Path:
 
         if not missing_tool(backend):
             steps.tell(
-                f"compiling llama.cpp for {backend}, once; it takes {'about five minutes' if backend is Backend.CPU else 'ten minutes or more'} …"
+                f"compiling llama.cpp for {backend}, once; it takes {'about five minutes' if backend is LlamaBackend.CPU else 'ten minutes or more'} …"
             )
         return wheels.build_wheel(backend, report)
 
 
-def _remedy(backend: Backend) -> str:
-    tool = missing_tool(backend)
-    if tool == "a C++ compiler":
-        tool += " (`xcode-select --install`)" if is_macos() else " (Debian: `apt-get install g++`)"
-    elif backend is Backend.VULKAN:
-        tool = "Vulkan's tools (Debian: `apt-get install glslc libvulkan-dev spirv-headers`)"
+def _remedy(backend: LlamaBackend) -> str:
+    tool = tool_advice(backend)
     online = "run it again when the internet can be reached"
     return f"{online}, or after installing {tool}" if tool else f"{online}, or let another laptop run `meshinfer share`"

@@ -27,12 +27,12 @@ from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.units import GIB
-from meshinfer.cli.engine.builds import COMPILERS, LIBRARIES, WHEEL_FLAGS, Backend, backend_of, missing_tool
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.sources.http_download import download, one_line, open_client
 from meshinfer.system.cpu import cpu_flags, usable_cores
 from meshinfer.system.files import cache_directory
 from meshinfer.system.installer import installer_environment, pip_command
+from meshinfer.system.llama_builds import COMPILERS, LIBRARIES, WHEEL_FLAGS, LlamaBackend, backend_of, missing_tool
 from meshinfer.system.processes import run_tool, start_child, wait_watched, without_secrets
 
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
@@ -140,31 +140,31 @@ def _name(link: str) -> str:
 # --- the compiler ---------------------------------------------------------------------------------
 
 
-def cmake_arguments(backend: Backend) -> list[str]:
+def cmake_arguments(backend: LlamaBackend) -> list[str]:
     """The options of a build. Those in CMAKE_ARGS come last, so they win."""
     arguments = ["-DLLAVA_BUILD=OFF"]
     if backend in LIBRARIES:
         arguments.append(f"-DGGML_{LIBRARIES[backend].upper()}=ON")
-    if cpu_flags() >= WHEEL_FLAGS and backend is not Backend.CUDA:  # nvcc would compile for every GPU
+    if cpu_flags() >= WHEEL_FLAGS and backend is not LlamaBackend.CUDA:  # nvcc would compile for every GPU
         arguments.append("-DGGML_NATIVE=OFF")  # as the index's wheels, so that `meshinfer share` can pass it on
     return [*arguments, *shlex.split(os.environ.get("CMAKE_ARGS", ""))]
 
 
-def compiled_wheel(backend: Backend) -> Path | None:
+def compiled_wheel(backend: LlamaBackend) -> Path | None:
     """The wheel that `build_wheel` has left in the cache."""
     return _cached(_build_directory(backend))
 
 
-def _build_directory(backend: Backend) -> Path:
+def _build_directory(backend: LlamaBackend) -> Path:
     arguments = cmake_arguments(backend)
     processor = [] if "-DGGML_NATIVE=OFF" in arguments else sorted(cpu_flags())
     facts: tuple[object, ...] = arguments, platform.libc_ver(), processor
-    if backend in (Backend.CUDA, Backend.ROCM) and (compiler := shutil.which(COMPILERS[backend])):
+    if backend in (LlamaBackend.CUDA, LlamaBackend.ROCM) and (compiler := shutil.which(COMPILERS[backend])):
         facts += (Path(compiler).stat().st_mtime,)  # a build needs the runtime libraries of its own toolkit
     return _directory(f"{backend}-compiled-{_short_digest(repr(facts))}")
 
 
-def build_wheel(backend: Backend, report: Report = lambda _done, _total: None) -> Path:
+def build_wheel(backend: LlamaBackend, report: Report = lambda _done, _total: None) -> Path:
     """Compile the source package from the user's package index.
 
     Raises:
@@ -184,7 +184,7 @@ def build_wheel(backend: Backend, report: Report = lambda _done, _total: None) -
         return wheel.replace(directory / wheel.name)
 
 
-def _compile(backend: Backend, scratch: Path, log: Path, report: Report) -> int:
+def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: Report) -> int:
     hook, requirement = scratch / "hook.cmake", scratch / "requirement.txt"
     hook.write_text(_HOOK, encoding="utf-8")
     requirement.write_text(f"{LLAMA_PACKAGE}=={LLAMA_VERSION} --hash=sha256:{SOURCE_SHA256}\n", encoding="utf-8")
@@ -223,7 +223,7 @@ def _short_digest(text: str) -> str:
 # --- the trial ------------------------------------------------------------------------------------
 
 
-def wheel_backend(wheel: Path) -> Backend:
+def wheel_backend(wheel: Path) -> LlamaBackend:
     """The backend in a wheel.
 
     Raises:

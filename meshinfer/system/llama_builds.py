@@ -13,16 +13,14 @@ from contextlib import suppress
 from ctypes.util import find_library
 from dataclasses import dataclass
 from enum import StrEnum
-from importlib import metadata
 from pathlib import Path
 
-from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.system import nvidia
 from meshinfer.system.cpu import cpu_flags
 from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors, system_name
 
 
-class Backend(StrEnum):
+class LlamaBackend(StrEnum):
     """What llama.cpp computes on. Every build includes the CPU."""
 
     CUDA = "cuda"
@@ -32,9 +30,14 @@ class Backend(StrEnum):
     CPU = "cpu"
 
 
-LIBRARIES = {Backend.CUDA: "cuda", Backend.ROCM: "hip", Backend.VULKAN: "vulkan", Backend.METAL: "metal"}
+LIBRARIES = {
+    LlamaBackend.CUDA: "cuda",
+    LlamaBackend.ROCM: "hip",
+    LlamaBackend.VULKAN: "vulkan",
+    LlamaBackend.METAL: "metal",
+}
 """Each GPU backend's name in ggml: of its library, and in upper case of its CMake option."""
-COMPILERS = {Backend.CUDA: "nvcc", Backend.ROCM: "hipcc", Backend.VULKAN: "glslc"}
+COMPILERS = {LlamaBackend.CUDA: "nvcc", LlamaBackend.ROCM: "hipcc", LlamaBackend.VULKAN: "glslc"}
 """What compiles a backend's kernels. Metal's are compiled at run time."""
 WHEEL_FLAGS = frozenset({"avx2", "bmi2", "f16c", "fma"})
 """The x86 instructions of ggml's portable build, which processors have since 2013."""
@@ -43,19 +46,20 @@ _CUDA_WHEELS = (("cu132", 13, 595, 7.5), ("cu130", 13, 580, 7.5), ("cu124", 12, 
                 ("cu118", 11, 520, 6.0))  # fmt: skip
 """Folder, major version of the CUDA runtime, least driver and least compute capability."""
 _NEWEST_FOR_CUDA_11 = 8.9
+_COMPILER = "a C++ compiler"
 
 
 @dataclass(frozen=True, slots=True)
-class Build:
+class LlamaBuild:
     """A backend, and where the index has its wheel."""
 
-    backend: Backend
+    backend: LlamaBackend
     folder: str
     """Empty: no wheel of the index runs on the machine."""
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class BuildHost:
     """What decides the builds."""
 
     system: str
@@ -72,7 +76,7 @@ class Machine:
     """Whether Vulkan's loader is installed."""
 
 
-def this_machine() -> Machine:
+def this_machine() -> BuildHost:
     """Look at the GPUs and their libraries. Blocks."""
     gpus: tuple[nvidia.Gpu, ...] = ()
     with suppress(nvidia.NoDriver):
@@ -80,14 +84,15 @@ def this_machine() -> Machine:
     vendors, flags = display_vendors(), cpu_flags()
     has_vulkan = bool(find_library("vulkan") or find_library("vulkan-1"))
     is_arm = platform.machine().lower() in {"arm64", "aarch64"}
-    return Machine(
+    return BuildHost(
         system_name(),
         is_arm=is_arm,
         runs_wheels=is_arm or not flags or flags >= WHEEL_FLAGS,
         nvidia_gpus=gpus,
         cuda_runtimes=_cuda_runtimes() if gpus else frozenset(),
         has_rocm=(vendors is None or AMD in vendors) and bool(find_library("hipblas") or os.environ.get("HIP_PATH")),
-        has_gpu=bool(gpus) or (has_vulkan if vendors is None else bool(vendors & {AMD, INTEL, NVIDIA})),
+        has_gpu=bool(gpus)
+        or (has_vulkan and system_name() == "win32" if vendors is None else bool(vendors & {AMD, INTEL, NVIDIA})),
         has_vulkan=has_vulkan,
     )
 
@@ -101,29 +106,29 @@ def _cuda_runtimes() -> frozenset[int]:
     )
 
 
-def builds_for(machine: Machine) -> list[Build]:
+def builds_for(machine: BuildHost) -> list[LlamaBuild]:
     """The builds that may run on `machine`, fastest first. The last one needs no GPU driver."""
     if machine.system == "darwin":
-        return [build_of(Backend.METAL if machine.is_arm else Backend.CPU, machine)]
+        return [build_of(LlamaBackend.METAL if machine.is_arm else LlamaBackend.CPU, machine)]
     fits = {
-        Backend.CUDA: bool(machine.nvidia_gpus and machine.cuda_runtimes),
-        Backend.ROCM: machine.has_rocm,
-        Backend.VULKAN: machine.has_gpu and machine.has_vulkan,
-        Backend.CPU: True,
+        LlamaBackend.CUDA: bool(machine.nvidia_gpus and machine.cuda_runtimes),
+        LlamaBackend.ROCM: machine.has_rocm,
+        LlamaBackend.VULKAN: machine.has_gpu and machine.has_vulkan,
+        LlamaBackend.CPU: True,
     }
     return [build_of(backend, machine) for backend, is_fit in fits.items() if is_fit]
 
 
-def build_of(backend: Backend, machine: Machine) -> Build:
+def build_of(backend: LlamaBackend, machine: BuildHost) -> LlamaBuild:
     """The build with this backend for `machine`."""
     if not machine.runs_wheels:
-        return Build(backend, "")
-    if backend is Backend.ROCM:
-        return Build(backend, "hip-radeon" if machine.system == "win32" else "rocm72")
-    return Build(backend, _cuda_folder(machine) if backend is Backend.CUDA else backend.value)
+        return LlamaBuild(backend, "")
+    if backend is LlamaBackend.ROCM:
+        return LlamaBuild(backend, "hip-radeon" if machine.system == "win32" else "rocm72")
+    return LlamaBuild(backend, _cuda_folder(machine) if backend is LlamaBackend.CUDA else backend.value)
 
 
-def _cuda_folder(machine: Machine) -> str:
+def _cuda_folder(machine: BuildHost) -> str:
     """The newest wheel that the runtime, the driver and all GPUs support. A capability of 0 is not known."""
     capabilities = [gpu.capability for gpu in machine.nvidia_gpus if gpu.capability]
     for folder, major, driver, least in _CUDA_WHEELS:
@@ -137,24 +142,30 @@ def _cuda_folder(machine: Machine) -> str:
     return ""
 
 
-def missing_tool(backend: Backend) -> str:
+def missing_tool(backend: LlamaBackend) -> str:
     """What this machine lacks to compile `backend`; empty if nothing. pip brings CMake and Ninja."""
     has_compiler = os.environ.get("CXX") or any(map(shutil.which, ("c++", "g++", "clang++")))
     if not has_compiler and system_name() != "win32":  # CMake finds Visual Studio, which is not on the PATH
-        return "a C++ compiler"
+        return _COMPILER
     compiler = COMPILERS.get(backend, "")
     return compiler if compiler and not shutil.which(compiler) else ""
 
 
-def backend_of(files: list[str]) -> Backend:
+def tool_advice(backend: LlamaBackend) -> str:
+    """`missing_tool` with the command that installs it."""
+    tool = missing_tool(backend)
+    if tool == _COMPILER:
+        return (
+            f"{tool} (`xcode-select --install`)"
+            if system_name() == "darwin"
+            else f"{tool} (Debian: `apt-get install g++`)"
+        )
+    if backend is LlamaBackend.VULKAN:  # CMake also needs headers, which `missing_tool` does not look for
+        return "Vulkan's tools (Debian: `apt-get install glslc libvulkan-dev spirv-headers`)"
+    return tool
+
+
+def backend_of(files: list[str]) -> LlamaBackend:
     """The backend of the package with these files."""
     found = (backend for backend, name in LIBRARIES.items() if any(f"ggml-{name}." in file for file in files))
-    return next(found, Backend.CPU)
-
-
-def installed_backend() -> Backend | None:
-    """The backend of the extra `llama`; None if that is not installed."""
-    if LLAMA not in installed_extras():
-        return None
-    libraries = Path(str(metadata.distribution(LLAMA_PACKAGE).locate_file("llama_cpp/lib")))
-    return backend_of([path.name for path in libraries.glob("*")])
+    return next(found, LlamaBackend.CPU)
