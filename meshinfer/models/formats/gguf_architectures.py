@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from importlib import resources
+from pathlib import Path
 from typing import Literal
 
 from meshinfer.models.formats.gguf import GGML_TYPES, GgufHeader
@@ -21,8 +21,8 @@ Verdict = Literal["splits", "whole", "differs", "untested", "fails"]
 | untested | there is no tiny model                  |
 | fails    | llama.cpp cannot run it                 |
 """
-VERDICTS_FILE = "gguf_architectures.json"
-VERDICTS: Mapping[str, Verdict] = json.loads(resources.files(__package__).joinpath(VERDICTS_FILE).read_bytes())
+VERDICTS_FILE = Path(__file__).with_suffix(".json")
+VERDICTS: Mapping[str, Verdict] = json.loads(VERDICTS_FILE.read_bytes())
 LLAMA_ARCHITECTURES = frozenset(name for name, verdict in VERDICTS.items() if verdict != "fails")
 """The architectures of text generators that llama.cpp runs."""
 

@@ -29,7 +29,6 @@ import numpy as np
 from meshinfer.engine.llama import cuts
 from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import ggml_function, lc
-from meshinfer.models.formats import gguf_architectures
 from meshinfer.models.formats.gguf import GgufHeader, read_header
 from meshinfer.models.formats.gguf_architectures import NOT_TEXT, VERDICTS_FILE, Verdict
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
@@ -37,7 +36,7 @@ from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES, VOCABULARY
 
 ROOT = Path(__file__).parents[3]
-PAGE, DATA = ROOT / "docs" / "models.md", Path(gguf_architectures.__file__).with_name(VERDICTS_FILE)
+PAGE = ROOT / "docs" / "models.md"
 TABLE = re.compile(r"^\| runs \| splits \| GGUF architectures \|\n(\|.*\n)+", re.MULTILINE)
 ROWS: dict[Verdict, str] = {
     "splits": "yes | yes", "whole": "yes | no", "differs": "yes | no", "untested": "untested | no", "fails": "no | no",
@@ -241,7 +240,7 @@ def main(names: Sequence[str]) -> None:
         print(f"{name:20} {result.verdict:8} {result.detail}")  # noqa: T201
     if not names:
         verdicts = all_verdicts(results)
-        DATA.write_text(json.dumps(verdicts, indent=0) + "\n", encoding="utf-8")
+        VERDICTS_FILE.write_text(json.dumps(verdicts, indent=0) + "\n", encoding="utf-8")
         page = TABLE.sub(lambda _: table_of(verdicts), PAGE.read_text(encoding="utf-8"))
         PAGE.write_text(page, encoding="utf-8")
 

@@ -3,6 +3,8 @@
 Keys lack the architecture's prefix. A function gives one value for each layer.
 """
 
+# pyright: basic
+
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
@@ -267,6 +269,19 @@ RECIPES: dict[str, Recipe] = {
 }  # fmt: skip
 """By architecture, or `architecture+variant` where real models of one architecture differ in their structure."""
 
+
+def _variant(name: str, keys: Mapping[str, Any], layers: int = 0) -> Recipe:
+    return replace(RECIPES[name], keys={**RECIPES[name].keys, **keys}, layers=layers or RECIPES[name].layers)
+
+
+# The layer patterns of the published models, where far layers depend on each other.
+RECIPES["deepseek41+flash"] = _variant("deepseek41", {
+    "attention.compress_ratios": [0] * 2 + [2] * 18 + [1] * 20, "attention.kv_source_layers": [2, 8, 14, 20],
+    "attention.indexer.source_layers": [2, 8, 14, 20, 24, 28, 32, 36],
+    "attention.indexer.candidate_source_layer": np.int32(20), "ple.layers": [1, 14]}, 40)  # fmt: skip
+RECIPES["inkling2_loop+mini"] = _variant(
+    "inkling2_loop", {"loop.start": 6, "loop.end": 18, "attn_res.block_size": 3}, 24
+)
 # Their published files have an MTP block after the layers. DeepSeek-V4's may name one without having it.
 for _name in ("deepseek4", "glm5-next", "qwen35moe", "qwen4exp"):
-    RECIPES[f"{_name}+mtp"] = replace(RECIPES[_name], keys={**RECIPES[_name].keys, **MTP})
+    RECIPES[f"{_name}+mtp"] = _variant(_name, MTP)
