@@ -113,6 +113,8 @@ def _with_attention(shape: LayerShape, header: GgufHeader, layer: int, layers: i
         rank = number(header, "attention.kv_lora_rank")
         value = number(header, "attention.kv_lora_rank_swa", default=rank) if window else rank
     kv = kv_heads * (key if is_latent else key + value)
+    if header.architecture == "graniteswitch" and layer == 0:
+        kv += key + value  # the router of its adapters attends with one head
     shares = _shares_cache(header, layer, layers)
     return replace(
         shape,

@@ -100,7 +100,7 @@ def test_a_card_has_the_sizes_that_llama_cpp_allocates(name: str, tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in RECIPES if name.partition("+")[0] in POPULAR])
+@pytest.mark.parametrize("name", POPULAR)
 def test_no_stage_allocates_more_caches_than_the_card_says(name: str, tmp_path: Path) -> None:
     card = card_for(name, tmp_path)
     points, further = card.cut_points, card.engines[0].placeholders or [()] * card.layer_count

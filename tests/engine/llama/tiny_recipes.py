@@ -115,10 +115,10 @@ INKLING = MOE | {
     "vocab_size": VOCABULARY + 32, "vocab_size_unpadded": VOCABULARY, "shortconv.l_cache": 4,
 }  # fmt: skip
 
-_PLAIN = """arcee apertus bitnet chatglm codeshell cogvlm command-r deci ernie4_5 exaone falcon gemma glm4 hunyuan-dense
+_PLAIN = """arcee apertus bitnet chatglm codeshell command-r deci ernie4_5 exaone falcon gemma glm4 hunyuan-dense
     hunyuan_vl internlm2 jais2 llama maincoder minicpm mistral3 nemotron olmo openelm pangu-embedded phi2 phi3 plamo
     qwen2vl qwen3 qwen3vl refact seed_oss sensenova_u1 stablelm starcoder2 talkie mpt"""
-_MHA = "baichuan bloom gpt2 gptneox jais orion qwen starcoder xverse"
+_MHA = "baichuan bloom cogvlm gpt2 gptneox jais orion qwen starcoder xverse"
 _MOE = "arctic dbrx grok phimoe"
 _SIZED_MOE = "hunyuan-moe qwen3moe qwen3vlmoe grovemoe"
 _DENSE_FIRST = "bailingmoe bailingmoe2 deepseek deepseek2-ocr"
@@ -238,7 +238,8 @@ RECIPES: dict[str, Recipe] = {
     "nemotron_h": Recipe(NEMOTRON, 10),
     "nemotron_h_moe": Recipe(NEMOTRON | SIZED_MOE, 10, lacking="ffn_latent"),
     "nemotron_h_moe+latent": Recipe(NEMOTRON | SIZED_MOE | {"moe_latent_size": 32}, 10),
-    "nemotron_h_moe+mtp": Recipe(NEMOTRON | SIZED_MOE | MTP | {KV_HEADS: [*(int(each == "*") for each in NEMOTRON_LAYERS), 1]},
+    "nemotron_h_moe+mtp": Recipe(NEMOTRON | SIZED_MOE | MTP | {KV_HEADS: [*(int(each == "*") for each in NEMOTRON_LAYERS), 1],
+                                 "feed_forward_length": [*(96 * (each == "F") for each in NEMOTRON_LAYERS), 96]},
                                  10, lacking="ffn_latent"),
     "metis16": Recipe(HEAD_SIZE | MOE | {
         KV_HEADS: every(2, 1, 0), "metis.pass_count": 2, "metis.memory_length": 32, "metis.route_length": 16,
