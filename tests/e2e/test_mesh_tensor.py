@@ -52,9 +52,9 @@ def test_ranks_fetch_their_part_of_the_layers_and_later_the_rest(tmp_path: Path,
         mesh.place("beta", 3, strategy="tensor")
         (whole,) = ModelStore(tmp_path / "alpha" / "models").held()
         promised = {mesh.names_by_id()[each["node_id"]]: each["file_bytes"] for each in best["fetches"]}
-        # 68 % of this small model are its layers. Its text files, 3 %, are stored but not counted in a preview.
-        expected = pytest.approx((0.31 + 0.68 / 3) * whole.file_bytes, rel=0.05)
-        assert promised == dict.fromkeys(("beta", "gamma"), expected)
+        # 68 % of this small model are its layers. Its header and text files, 5 %, are stored but not counted in a preview.
+        weights, expected = (pytest.approx((rest + 0.68 / 3) * whole.file_bytes, rel=0.05) for rest in (0.29, 0.34))
+        assert promised == dict.fromkeys(("beta", "gamma"), weights)
         # One rank may be getting a second copy of the rest already.
         wait_until(lambda: min(stored(tmp_path / name) for name in promised) == expected, 60, "the ranks' parts")
         answer = ask(mesh.url("gamma"), FRANCE, TOKENS)
