@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 LAYERS = 6
 LOAD_SECONDS = 600.0
+OPTIONS = ("--engine", "llama", "--no-discovery")
 
 
 @pytest.fixture(scope="module")
@@ -25,11 +26,11 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
     file = tiny_model("qwen3moe", directory / "source", layers=LAYERS)
     pulled = meshinfer("pull", str(file), "--as", MODEL, "--json", home=directory / "cpu", seconds=300)
     assert pulled.returncode == 0, pulled.stderr
-    with local_mesh(directory, directory / "cpu" / "models", ("cpu",), "--engine", "llama") as started:
+    with local_mesh(directory, directory / "cpu" / "models", ("cpu",), *OPTIONS) as started:
         with pytest.MonkeyPatch.context() as patch:
             for name, value in environment.items():
                 patch.setenv(name, value)
-            started.start("gpu")
+            started.start("gpu", "--peer", started.agents["cpu"].started["addresses"][0])
         started.wait_settled()
         yield started
 

@@ -18,8 +18,10 @@ from meshinfer.topology.speed import RECURRENCES
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape
 
 SMALL = LayerShape(256, 256, 4, 2, 256)
-MODELS = {kind: transformer(SMALL, 1, TYPES[kind]) for kind in sorted(GGUF_KINDS)}
-MODELS |= {name: recurrent(name, 1, is_narrow=False) for name in RECURRENCES}
+MODELS = {
+    **{kind: transformer(SMALL, 1, TYPES[kind]) for kind in sorted(GGUF_KINDS)},
+    **{name: recurrent(name, 1, is_narrow=False) for name in RECURRENCES},
+}
 
 
 @pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)

@@ -21,10 +21,10 @@ from scripts.bench.assets import llama_cpp_source
 
 PACKAGES = ("mesa-lavapipe", "shaderc", "libvulkan-headers", "libvulkan-loader", "spirv-headers")
 GLSLC = """#!/bin/sh
-# Reports every optional extension as missing, and skips the optimiser.
+# Reports every optional extension as missing, and skips the optimiser. Unrolled, one shader takes the renderer minutes to compile.
 case "$*" in *feature-tests*) grep -ho 'GL_[A-Za-z0-9_]*' "$5" | sed 's/^/extension not supported: /' >&2; exit 1;; esac
 for each; do shift; [ "$each" = -O ] || set -- "$@" "$each"; done
-exec "$(dirname "$0")/tools/bin/glslc" "$@"
+exec "$(dirname "$0")/tools/bin/glslc" -Dunroll=dont_unroll "$@"
 """
 ON = ("GGML_VULKAN", "GGML_BACKEND_DL", "BUILD_SHARED_LIBS")
 OFF = (
