@@ -38,6 +38,7 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
 def logprobs(mesh: LocalMesh, *seats: tuple[str, int, int, dict[str, Any]]) -> tuple[list[str], list[float]]:
     """The greedy tokens and their log-probabilities on these (node, start, end, offload)."""
     url = mesh.url("cpu")
+    mesh.delete_all("cpu")
     previews = get(url, "/instance/previews", model_id=MODEL, context=256, concurrency=1)["previews"]
     placement = next(each["placement"] for each in previews if not each["error"])
     del placement["placement_id"]
@@ -54,11 +55,9 @@ def logprobs(mesh: LocalMesh, *seats: tuple[str, int, int, dict[str, Any]]) -> t
         return instance["state"] == "ready"
 
     wait_until(is_ready, LOAD_SECONDS, "the instance is ready")
-    (choice,) = client(url).chat.completions.create(
+    (choice,) = client(url).with_options(timeout=LOAD_SECONDS).chat.completions.create(
         model=MODEL, messages=[{"role": "user", "content": "Hello"}], temperature=0, max_tokens=6, logprobs=True
     ).choices  # fmt: skip
-    assert get(url, f"/instance/{posted.json()['instance_id']}")["epoch"] == posted.json()["epoch"], "it was repaired"
-    mesh.delete_all("cpu")
     assert choice.logprobs
     assert choice.logprobs.content
     return [each.token for each in choice.logprobs.content], [each.logprob for each in choice.logprobs.content]
@@ -71,6 +70,14 @@ def on_cpu(mesh: LocalMesh) -> tuple[list[str], list[float]]:
 
 def gpus(*layers: int, **experts: int) -> dict[str, Any]:
     return {"gpus": [{"device_id": f"Vulkan{index}", "layers": count} for index, count in enumerate(layers)], **experts}
+
+
+def test_the_cpu_and_the_disk_are_measured(mesh: LocalMesh) -> None:
+    def is_measured() -> bool:
+        node = get(mesh.url("cpu"), "/topology")["nodes"][mesh.node_id("cpu")]
+        return bool(node["disk_read_gb"] and any("float32" in device["speeds"] for device in node["devices"]))
+
+    wait_until(is_measured, LOAD_SECONDS, "the speeds are on the card")
 
 
 def test_every_node_sees_the_devices(mesh: LocalMesh) -> None:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from meshinfer.base.errors import MeshinferError
@@ -28,6 +29,28 @@ offload = Offload((DeviceLayers("Vulkan1", 1), DeviceLayers("Vulkan0", 3)), cpu_
 with logged_lines() as lines:
     load_range(pathlib.Path(sys.argv[1]), 0, 6, offload)
 print(json.dumps(lines))
+"""
+RUN = """
+import json, pathlib, sys
+import numpy as np
+from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.library import lc
+from meshinfer.topology.placement import DeviceLayers, Offload
+def logits(*stages):
+    contexts, rows = [], []
+    for stage in stages:
+        parameters = lc.llama_context_default_params()
+        parameters.n_ctx, parameters.n_threads, parameters.n_threads_batch = 256, 1, 1
+        contexts.append(RangeContext(load_range(pathlib.Path(sys.argv[1]), *stage), parameters))
+    for position, length in ((0, 16), (16, 1), (17, 1)):
+        tokens, carried = np.arange(position, position + length, dtype=np.int32)[None], None
+        for context in contexts:
+            carried = context.run([0], [position], tokens, carried)
+        rows.append(carried[0].tolist())
+    return rows
+gpu = (DeviceLayers("Vulkan0", 3),)
+offloads = Offload(gpu), Offload(gpu, cpu_expert_layers=3), Offload(gpu, disk_expert_layers=3)
+print(json.dumps([logits((0, 6)), *(logits((0, 3, each), (3, 6)) for each in offloads)]))
 """
 
 
@@ -55,3 +78,14 @@ def test_each_layer_and_expert_is_where_the_seat_says(tmp_path: Path) -> None:
     assert re.findall(r"layer +\d+ assigned to device (\w+)", log) == head_too
     moved = re.findall(r"tensor blk\.(\d+)\.ffn_(\w+)_exps\S* .* overridden", log)
     assert sorted(moved) == [(layer, matrix) for layer in "012" for matrix in ("down", "gate", "up")]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_a_vulkan_stage_and_a_cpu_stage_give_the_logits_of_the_cpu(tmp_path: Path) -> None:
+    """With the experts on the GPU, in RAM, and on the disk."""
+    command = [sys.executable, "-c", RUN, write_gguf_model("qwen3moe", tmp_path, layers=6)]
+    done = subprocess.run(command, env=os.environ | vulkan_environment(), stdout=subprocess.PIPE, check=True)
+    on_cpu, *splits = np.array(json.loads(done.stdout))
+    for split in splits:
+        assert 0 < np.abs(split - on_cpu).max() < 0.02 * on_cpu.std()
