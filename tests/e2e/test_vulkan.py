@@ -23,7 +23,9 @@ OPTIONS = ("--engine", "llama", "--no-discovery")
 def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
     """The node `gpu` has two GPUs, and `cpu` has none."""
     environment, directory = vulkan_environment(gpus=2), tmp_path_factory.mktemp("vulkan")
-    file = tiny_model("qwen3moe", directory / "source", layers=LAYERS)
+    # Every token uses all experts: otherwise rounding may decide a near tie in a router.
+    keys = {"expert_count": 2, "expert_used_count": 2}
+    file = tiny_model("qwen3moe", directory / "source", layers=LAYERS, keys=keys)
     pulled = meshinfer("pull", str(file), "--as", MODEL, "--json", home=directory / "cpu", seconds=300)
     assert pulled.returncode == 0, pulled.stderr
     with local_mesh(directory, directory / "cpu" / "models", ("cpu",), *OPTIONS) as started:
