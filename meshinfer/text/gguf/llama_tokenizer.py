@@ -7,7 +7,6 @@ stay text where a user wrote them, and llama.cpp's search takes quadratic time.
 from __future__ import annotations
 
 import ctypes
-import importlib
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator
@@ -17,8 +16,8 @@ from pathlib import Path
 from typing import Any
 from weakref import finalize
 
-from meshinfer.base.errors import CorruptModel, MissingExtra
-from meshinfer.models.formats.extras import LLAMA, install_command
+from meshinfer.base.errors import CorruptModel
+from meshinfer.system.llama_binding import import_binding
 from meshinfer.text.chat_template import WordFinder
 from meshinfer.text.detokenizer import TokenBytes
 from meshinfer.text.encoding import ANCHOR, secret_name
@@ -45,7 +44,7 @@ class LlamaTokenizer:
             CorruptModel: llama.cpp refuses the vocabulary.
             MissingExtra: llama.cpp cannot be loaded.
         """
-        self._lc = lc = _binding()
+        self._lc = lc = import_binding()
         model = _load_vocabulary(lc, file)
         finalize(self, lc.llama_model_free, model).atexit = False
         self._vocabulary = vocabulary = lc.llama_model_get_vocab(model)
@@ -142,14 +141,6 @@ class LlamaTokenizer:
                 buffer = ctypes.create_string_buffer(-length)
             pieces.append(bytes(buffer[:length]))
         return pieces
-
-
-def _binding() -> Any:
-    os.environ.setdefault("GGML_NO_BACKTRACE", "1")  # an abort would start a debugger
-    try:
-        return importlib.import_module("llama_cpp.llama_cpp")
-    except (ImportError, OSError, RuntimeError, AttributeError) as error:  # such as a missing driver
-        raise MissingExtra(f"llama.cpp cannot be loaded: {error}", do=f"run `{install_command(LLAMA)}`") from None
 
 
 def _load_vocabulary(lc: Any, file: Path) -> Any:
