@@ -57,7 +57,10 @@ BLOCK_SIZES = {kind_of(number): (weights, size) for number, (_, weights, size) i
 """Weights and bytes of a block, by our names of the quantised types that MLX reads."""
 
 _MAX_COUNT = 2**24
-"""Limit for the entries of a metadata array: four times the merges of the largest vocabulary."""
+"""Limit for the entries of all metadata arrays together: ten times those of the largest vocabulary."""
+_MAX_ENTRIES = 2**16
+"""Limit for the tensors of a file, for its metadata keys, and for its arrays. The largest models have some thousand tensors."""
+MAX_HEADER_BYTES = 256 * 1024**2
 _MAX_TEXT_BYTES = 2**24
 _CHUNK_BYTES = 256 * 1024
 
@@ -205,7 +208,7 @@ def read_header(source: Path, size_bytes: int | None = None, *, vocabulary: bool
         reader = _Reader(file, source, size)
         if reader.take(4) != b"GGUF" or reader.number("<I") not in (2, 3):
             raise CorruptModel(f"{source} is not a GGUF file of version 2 or 3", expected="a whole GGUF file")
-        tensor_count, entry_count = reader.count(), reader.count()
+        tensor_count, entry_count = (reader.number("<Q", at_most=_MAX_ENTRIES) for _ in range(2))
         metadata: dict[str, Any] = {}
         value_types: dict[str, tuple[GgufValueType, ...]] = {}
         for _ in range(entry_count):
@@ -243,12 +246,21 @@ class _Reader:
 
     def __init__(self, file: BinaryIO, source: Path, size: int) -> None:
         self._file, self._source, self._size = file, source, size
+        self._arrays = self._values = 0
 
     def take(self, length: int) -> bytes:
+        self._check_length(length)
         data = self._file.read(length) if length <= self._size else b""
         if len(data) != length:
             raise self._incomplete()
         return data
+
+    def _check_length(self, more: int) -> None:
+        if self._size >= self._file.tell() + more > MAX_HEADER_BYTES:
+            raise self._too_large()
+
+    def _too_large(self) -> CorruptModel:
+        return CorruptModel(f"{self._source} has a header that is larger than any model's", do="fetch it again")
 
     def _incomplete(self) -> IncompleteHeader:
         return IncompleteHeader(f"{self._source} is cut short: it ends inside its header", do="fetch it again")
@@ -260,7 +272,12 @@ class _Reader:
         return value
 
     def count(self) -> int:
-        return self.number("<Q", at_most=_MAX_COUNT)
+        """The length of an array."""
+        count = self.number("<Q", at_most=_MAX_COUNT)
+        self._arrays, self._values = self._arrays + 1, self._values + count
+        if self._arrays > _MAX_ENTRIES or self._values > _MAX_COUNT:
+            raise self._too_large()
+        return count
 
     def text(self) -> str:
         return self.take(self.number("<Q", at_most=_MAX_TEXT_BYTES)).decode("utf-8", errors="replace")
@@ -288,11 +305,11 @@ class _Reader:
 
     def skip_array(self) -> None:
         begin = self._file.tell()
-        item, count = self.value_type(), self.count()
-        if item != GgufValueType.STRING:
+        if self.value_type() != GgufValueType.STRING:
             self._file.seek(begin)
             self.value(GgufValueType.ARRAY)
             return
+        count = self.count()
         length_at = struct.Struct("<Q").unpack_from
         while count:
             chunk, position = self.take(8) + self._file.read(_CHUNK_BYTES), 0
@@ -313,6 +330,8 @@ class _Reader:
             length = int.from_bytes(prefix := read(8), "little")
             if len(prefix) < 8 or length > _MAX_TEXT_BYTES or len(data := read(length)) < length:
                 raise self._incomplete()
+            if length > 256:  # short ones are limited by their number
+                self._check_length(0)
             texts.append(data.decode("utf-8", "surrogateescape"))  # tokens that are not UTF-8 must stay distinct
         return texts
 
