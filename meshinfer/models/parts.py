@@ -27,6 +27,7 @@ import logging
 import os
 import shutil
 import threading
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,7 +39,7 @@ from meshinfer.base.bounds import between
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, require_free
-from meshinfer.models.divided_tensors import write_range
+from meshinfer.models.divided_tensors import DividedTensor, write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info, has_gguf
 from meshinfer.models.pieces import (
@@ -52,6 +53,7 @@ from meshinfer.models.pieces import (
     Piece,
     PieceIndex,
     bits_of,
+    bytes_in,
     check_index,
     is_needed_by,
     numbers_in,
@@ -67,6 +69,7 @@ from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
 
+_DISK_BLOCK_BYTES = 4096
 _GROUPED = "grouped"
 _LIST_BYTES = 32 * PIECE_BYTES
 """Bytes that are checked between two lists for the engine, which loads them while they are still in the page cache."""
@@ -120,6 +123,18 @@ class ModelPart:
     def is_grouped(self, piece: Piece) -> bool:
         del piece
         return self.files.name == _GROUPED
+
+    def disk_bytes(self, pieces: Sequence[Piece]) -> int:
+        """The most disk space that these pieces take. In a file that is not grouped, narrow columns leave no holes."""
+        own = Counter[tuple[str, DividedTensor]]()
+        for piece in pieces:
+            if piece.divided and not self.is_grouped(piece):
+                own[piece.file, piece.divided] += piece.length
+        between_rows = (
+            min(tensor.end - tensor.begin - length, 2 * _DISK_BLOCK_BYTES * tensor.blocks)
+            for (_, tensor), length in own.items()
+        )
+        return bytes_in(pieces) + sum(between_rows)
 
     @property
     def held(self) -> frozenset[int]:

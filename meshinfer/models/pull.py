@@ -24,8 +24,10 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import SMOLLM2_ID
+from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import has_adapter
+from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.formats.own_code import code_files, is_trusted
 from meshinfer.models.manifest import Manifest, Provenance, files_digest, has_gguf
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
@@ -163,7 +165,7 @@ class _Pull:
                 mesh_memory_bytes=self.mesh_memory_bytes,
             )
             is_repair = held is not None and state == held.provenance.state
-            info = self._store(source, staging, converts=held is not None and is_repair and not has_gguf(held.info))
+            info = self._store(source, staging, held.info if held and is_repair else None)
         if base and not self.bases:
             self.notify(f"{model_id} is not an adapter alone, so --base has no effect.")
         if held and held.info.files != info.files and not is_repair:
@@ -188,12 +190,15 @@ class _Pull:
             self.notify(f"{model_id} stays as it is stored, without a check for a newer version: {why}.")
         return held.info
 
-    def _store(self, source: Source, staging: PartialModel, *, converts: bool) -> ModelInfo:
+    def _store(self, source: Source, staging: PartialModel, damaged: ModelInfo | None) -> ModelInfo:
+        """`damaged`: the stored version, if this pull repairs it."""
         watch = replace(self.watch, progress=noted(source.model_id, staging.root, self.watch.progress))
         try:
             promised = source.fill(staging, watch)
-            if converts:
+            if damaged and not has_gguf(damaged):
                 promised = convert_again(staging, promised, watch)
+            elif damaged and staging.provenance.origin.startswith("/"):
+                _require_repaired(damaged, staging, watch)
             info = self.store.publish(staging, promised, self.describe, watch)
         except (BadInput, CorruptModel):
             if staging.provenance.origin.startswith("/") or self.bases:
@@ -237,6 +242,17 @@ class _Pull:
             ) from error
         self.bases[name] = found
         return found
+
+
+def _require_repaired(damaged: ModelInfo, staging: PartialModel, watch: ProgressObserver) -> None:
+    """A link or a clone shares its data with the source, and so its damage."""
+    for file in damaged.files:
+        is_replaced = is_gguf_weights(file.name) and file.name not in staging.reusable
+        if is_replaced and sha256_of(staging.files / file.name, watch) != file.sha256:
+            raise CorruptModel(
+                f"{staging.model_id} cannot be repaired: its source {staging.provenance.origin} is damaged too",
+                do="download that again, then pull again",
+            )
 
 
 def _absolute(name: str) -> str:

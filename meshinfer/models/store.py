@@ -133,6 +133,10 @@ class PartialModel:
         self.scratch.mkdir(exist_ok=True)
         (self.files / own_code.DECISION).unlink(missing_ok=True)  # of an earlier attempt
 
+    def rename_source(self, source: str) -> None:
+        """Let `begin` continue this attempt under another name of its source."""
+        write_atomically(self.root / _NOTE, f"{self.model_id}\n{source}".encode())
+
     def reuse(self, name: str, sha256: str) -> bool:
         """Take a file from the stored version if it has this digest there. Returns whether it has."""
         stored, known = self.reusable.get(name, (None, ""))

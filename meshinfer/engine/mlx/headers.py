@@ -25,6 +25,8 @@ def checked_weights(directory: Path) -> WeightFiles:
         CorruptModel: a file is missing, truncated or invalid. The error names it.
         BadInput: there are two different sets of weights.
     """
+    if gguf := stored_gguf(directory):  # GGUF headers are checked whenever they are read
+        return WeightFiles(tuple(path.name for path in gguf))
     found = find_weight_files(directory)
     if not found.files:
         raise CorruptModel(
@@ -35,9 +37,8 @@ def checked_weights(directory: Path) -> WeightFiles:
 
 def checked_weight_files(directory: Path) -> tuple[Path, ...]:
     """As `checked_weights`, but returns every tensor file in `directory`, sorted by name: a model's digest covers all."""
-    if not (gguf := stored_gguf(directory)):  # GGUF headers are checked whenever they are read
-        checked_weights(directory)
-    return tuple(sorted({*gguf, *directory.glob(WEIGHTS_PATTERN)}))
+    checked_weights(directory)
+    return tuple(sorted({*stored_gguf(directory), *directory.glob(WEIGHTS_PATTERN)}))
 
 
 @contextmanager

@@ -155,7 +155,8 @@ class HubSource:
 
         If the cache is on another disk or cannot be written, it gets no model. Text files are copied: people edit them.
         """
-        if not self._files or constants.HF_HUB_DISABLE_SYMLINKS:
+        is_unchanged = any((directory / file.stored_name).exists() for file in self._files)  # not if it was converted
+        if not is_unchanged or constants.HF_HUB_DISABLE_SYMLINKS:
             return
         root = HubRepository(self.repository).cache
         snapshot = root / "snapshots" / self._revision

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,13 @@ from meshinfer.base.units import MIB
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
 from meshinfer.models.formats.filenames import CONFIG
-from meshinfer.models.formats.gguf import IncompleteHeader, read_header, stored_gguf, stored_gguf_names
+from meshinfer.models.formats.gguf import (
+    MAX_HEADER_BYTES,
+    IncompleteHeader,
+    read_header,
+    stored_gguf,
+    stored_gguf_names,
+)
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.gguf import derive_files
 from meshinfer.models.sources.hub_errors import endpoint
@@ -21,8 +28,6 @@ from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.sources.quantisations import chosen_files, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
-
-_MAX_HEADER_BYTES = 256 * MIB
 
 
 def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
@@ -84,7 +89,11 @@ def fetch_gguf(
 
     Raises as `gguf.derive_files`, or as a download does.
     """
-    staging.begin(f"hub {tagged_id(repository, files[0].name)}@{revision}", endpoint())
+    source = f"hub {tagged_id(repository, files[0].name)}@{revision}"
+    if staging.source == f"hub {repository.name}@{revision}":
+        _take_earlier_download(files, staging)
+        staging.rename_source(source)
+    staging.begin(source, endpoint())
     with (
         tempfile.TemporaryDirectory(prefix="meshinfer-headers-") as temporary,
         _named_as_on_hub(repository, files, Path(temporary)),
@@ -97,6 +106,18 @@ def fetch_gguf(
                 staging.discard()
             raise
     repository.fetch(revision, files, staging, watch)
+
+
+def _take_earlier_download(files: Sequence[HubFile], staging: PartialModel) -> None:
+    """Continue the interrupted pull of an earlier release. It downloaded below `scratch`, under the hub's names."""
+    earlier = PartialModel(staging.model_id, staging.scratch / "gguf")
+    for file in files:
+        with suppress(FileNotFoundError):
+            (earlier.files / file.name).rename(staging.files / file.stored_name)
+        with suppress(FileNotFoundError):
+            (earlier.scratch / f"{file.name}.part").rename(staging.scratch / f"{file.stored_name}.part")
+    for left in (earlier.root, *staging.scratch.glob("converted-*")):
+        shutil.rmtree(left, ignore_errors=True)
 
 
 @contextmanager
@@ -119,7 +140,7 @@ def _missing_bytes(beginning: Path, size_bytes: int) -> int:
     try:
         read_header(beginning, size_bytes, vocabulary=False)
     except IncompleteHeader:
-        if have >= min(size_bytes, _MAX_HEADER_BYTES):
+        if have >= min(size_bytes, MAX_HEADER_BYTES):
             raise
         return min(3 * have, max(4 * MIB, have // 2))  # most headers have 2 to 15 MB
     return 0

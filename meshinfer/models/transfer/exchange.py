@@ -307,7 +307,9 @@ class PieceExchange:
 
     def _evict_to_fit(self, part: ModelPart, missing: Sequence[Piece], verb: str) -> None:
         card = part.info.card
-        self.parts.evict_to_fit(bytes_in(missing), f"{verb} layers of {card.model_id}", {*self._in_use(), card.digest})
+        self.parts.evict_to_fit(
+            part.disk_bytes(missing), f"{verb} layers of {card.model_id}", {*self._in_use(), card.digest}
+        )
 
     async def _offers(self, info: ModelInfo, holders: Callable[[], Collection[NodeId]]) -> list[Holder]:
         """Channels to the nodes that have pieces of the model. Waits a while for nodes that are silent or indexing it.

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import struct
 from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from huggingface_hub import constants
@@ -23,9 +26,9 @@ from meshinfer.models.sources.hub_pieces import HubPieces, contiguous_runs
 from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.sources.other_stores import not_stored
 from meshinfer.models.staged_files import staged_files
-from meshinfer.models.store import ModelStore
+from meshinfer.models.store import ModelStore, PartialModel
 from meshinfer.wire.messages import ModelInfo
-from meshinfer_testing.hub_server import HubServer, hub_server
+from meshinfer_testing.hub_server import REVISION, HubServer, hub_server
 from tests.engine.llama.tiny_models import tiny_model
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
@@ -101,7 +104,7 @@ def test_files_are_stored_as_they_are_and_outlive_their_source(
 def test_quantisations_are_stored_side_by_side_and_once(
     store: ModelStore, hub: HubServer, model: Path, parts: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshinfer.models.sources.hub.clone", lambda source, target: False)
+    monkeypatch.setattr("meshinfer.models.sources.hub.clone", Mock(return_value=False))
     planned = describe_on_hub(LARGE, ProgressObserver())
     assert only_headers_were_read(hub)
     assert get(store, f"hf.co/{REPOSITORY}:ud-iq1_m").card == planned.card
@@ -159,6 +162,62 @@ def test_a_damaged_file_is_noticed_and_repaired(store: ModelStore, model: Path) 
         store.verify_pieces(model_id, lambda index: index.pieces, ProgressObserver())
     get(store, model_id)
     assert contents(store, model_id) == [model.read_bytes()]
+
+
+def test_damage_that_a_link_shares_with_its_source_is_not_called_repaired(store: ModelStore, model: Path) -> None:
+    original = Path.home() / ".lmstudio/models/owner/tiny-GGUF" / model.name
+    original.parent.mkdir(parents=True)
+    original.write_bytes(model.read_bytes() + bytes(2**20))
+    model_id, status = get(store, original).card.model_id, original.stat()
+    for path in (original, *stored_gguf(store.path(model_id))):  # as a disk fails: the time of modification stays
+        with path.open("r+b") as file:
+            file.seek(-(2**19), os.SEEK_END)
+            file.write(b"rot")
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    with pytest.raises(CorruptModel, match="repairs it"):
+        store.verify_pieces(model_id, lambda index: index.pieces, ProgressObserver())
+    with pytest.raises(CorruptModel, match="is damaged too"):
+        get(store, model_id)
+    assert original.stat().st_size == status.st_size
+
+
+def test_an_interrupted_download_of_the_second_release_continues(
+    store: ModelStore, parts: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    staging = store.partial(REPOSITORY)
+    staging.begin(f"hub {REPOSITORY}@{REVISION}")
+    earlier = PartialModel(REPOSITORY, staging.scratch / "gguf")
+    earlier.begin(REVISION)
+    for whole in (parts[0], parts[2]):
+        shutil.copy(whole, earlier.files)
+    (earlier.scratch / f"{parts[1].name}.part").write_bytes(parts[1].read_bytes()[:5000])
+    with hub_server({REPOSITORY: {part.name: part for part in parts}}) as hub:
+        use_hub(monkeypatch, hub.url)
+        get(store, REPOSITORY)
+    fetched = [span for method, _, span in hub.served if method == "GET" and not span.partition("-")[2]]
+    assert fetched == ["bytes=5000-"]
+    assert contents(store, REPOSITORY) == [part.read_bytes() for part in parts]
+
+
+_KEY = struct.pack("<Q1s", 1, b"k")
+
+
+@pytest.mark.parametrize(
+    "beginning",
+    [
+        struct.pack("<QQ", 2**24, 0),
+        struct.pack("<QQ", 0, 2**24),
+        struct.pack("<QQ", 0, 1) + _KEY + struct.pack("<IIQ", 9, 9, 2**24),
+        struct.pack("<QQ", 0, 1) + _KEY + struct.pack("<IIQIQ", 9, 9, 2**10, 0, 2**24),
+    ],
+    ids=["tensors", "keys", "arrays", "values"],
+)
+def test_a_header_of_absurd_size_is_refused(store: ModelStore, tmp_path: Path, beginning: bytes) -> None:
+    file = tmp_path / "absurd.gguf"
+    file.write_bytes(b"GGUF\3\0\0\0" + beginning)
+    os.truncate(file, 2**30)
+    with pytest.raises(CorruptModel, match=r"expected at most|larger than any model's"):
+        get(store, file)
 
 
 @pytest.mark.usefixtures("hub")

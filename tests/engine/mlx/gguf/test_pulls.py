@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from huggingface_hub import constants
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.describe import describe_model
@@ -74,6 +77,8 @@ def test_one_stored_file_serves_both_engines_and_needs_no_extra(store: ModelStor
     part = PartStore(tmp_path / "other").begin(whole.info, index, for_rank=True)
     assert any(piece.divided for piece in index.pieces)
     assert not any(map(part.is_grouped, index.pieces)), "llama.cpp could not read it"
+    columns = [piece for piece in index.pieces if piece.divided]
+    assert part.disk_bytes([piece for piece in columns if piece.is_needed_by(0, 2)]) == bytes_in(columns)
 
 
 def test_a_converted_model_keeps_its_form_until_its_source_changes(store: ModelStore, file: Path) -> None:
@@ -110,3 +115,27 @@ def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
         assert "is repaired" in get(store, model_id)
     (manifest,) = store.manifests()
     assert (manifest.info, manifest.hub_source) == (converted, ""), "the hub does not have the converted files"
+    assert not list(Path(constants.HF_HUB_CACHE).glob("*/refs/*")), "nor does its cache get an empty revision"
+
+
+@pytest.mark.slow
+def test_a_program_of_the_releases_loads_the_weights_and_then_the_tokenizer(store: ModelStore, file: Path) -> None:
+    """In a new process: llama.cpp's tokenizer crashes if it binds to the `gguf_get_key` of MLX."""
+    get(store, file)
+    program = """
+import sys
+from pathlib import Path
+from meshinfer.engine.interface import find_engine
+directory = Path(sys.argv[1])
+find_engine().describe(directory, "tiny", "")
+from meshinfer.engine.headers import checked_weights
+from meshinfer.engine.loader import load_seat
+from meshinfer.serving.text import TextModel
+load_seat(directory, 0, 1, computes_float32=True)
+TextModel.load(directory)
+print(*checked_weights(directory).all)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program, store.path(TINY)], capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, done.stdout) == (0, "model.gguf\n"), done.stderr
