@@ -213,11 +213,11 @@ def _named(gpus: Sequence[Gpu], words: Sequence[str]) -> tuple[list[Gpu], list[s
 def _obstacle(gpu: Gpu, least_driver: int, *, has_build: bool) -> UnusedGpu | None:
     if 0 < gpu.capability < LEAST_CAPABILITY:
         why = f"its compute capability is {gpu.capability}, and MLX needs {LEAST_CAPABILITY}"
-        do = "`meshinfer config set gpus` with the numbers of other GPUs, or with none, ends this notice"
+        do = "llama.cpp can use it after `meshinfer engine install`; `meshinfer config set gpus` leaves it out"
     elif gpu.driver < least_driver:
         why, do = f"its driver has version {gpu.driver:g}", f"install NVIDIA's driver {least_driver} or newer"
     elif not has_build:
         why, do = "MLX's CPU build is installed", f"run `{sys.executable} -m meshinfer.engine.mlx.cuda`, then restart"
     else:
         return None
-    return UnusedGpu(f"{gpu} is not used: {why}", do)
+    return UnusedGpu(f"{gpu} is not used by MLX: {why}", do)
