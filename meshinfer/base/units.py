@@ -141,6 +141,11 @@ def format_seconds(seconds: float) -> str:
     return f"{seconds * 1e3:.1f} ms" if seconds < 0.99995 else f"{seconds:.2f} s"
 
 
+def format_rate(rate: float) -> str:
+    """A number with three digits, and without an exponent if it is large: `0.58`, `17.4`, `1940`."""
+    return f"{rate:.3g}" if rate < 999.5 else f"{rate:.0f}"
+
+
 def format_wait(seconds: float) -> str:
     """A time that a person waits, with the precision that matters then: `12 s`, `5 min`, `1 h 20 min`."""
     if seconds < 99.5:

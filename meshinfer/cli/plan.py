@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import format_bytes, format_seconds, format_wait, parse_memory
+from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
 from meshinfer.cli.load import cache_tokens, engine_wishes
@@ -245,7 +245,7 @@ def downloads(download: Any, fetches: Sequence[Any], nodes: dict[str, Any]) -> l
     """What comes from the hub, and what the nodes then fetch from each other."""
     lines: list[str] = []
     if download:
-        rate = f"{download['bytes_per_second'] * 8 / 1e6:.3g} Mbit/s"
+        rate = f"{format_rate(download['bytes_per_second'] * 8 / 1e6)} Mbit/s"
         kind = {"measured": "as last time", "assumed": "assumed, see --download-rate"}.get(download["rate_is"])
         lines.append(
             f"Not here yet: {format_bytes(download['file_bytes'])} from {download['address']}, "
@@ -336,11 +336,11 @@ def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
 def figures(prediction: Any) -> str:
     """A prediction in one line."""
     note = "" if prediction["is_measured"] else "; partly based on assumptions, see --explain"
-    together = f", {prediction['served_tokens_per_second']:.3g} with {prediction['concurrency']} at once"
+    together = f", {format_rate(prediction['served_tokens_per_second'])} with {prediction['concurrency']} at once"
     return (
         f"Predicted: first token after {format_seconds(prediction['ttft_seconds'])} "
         f"(prompt of {prediction['prompt_tokens']} tokens), "
-        f"{prediction['tokens_per_second_alone']:.3g} tokens/s alone"
+        f"{format_rate(prediction['tokens_per_second_alone'])} tokens/s alone"
         f"{together if prediction['concurrency'] > 1 else ''}{note}"
     )
 
@@ -370,7 +370,7 @@ def _token(prediction: Any) -> str:
     batches = prediction.get("micro_batches", 1)
     return (
         f"A token of one stream takes {format_seconds(prediction['tpot_seconds'])}: {parts}. "
-        f"{prediction['concurrency']} at once decode {prediction['tokens_per_second']:.3g} tokens/s together, "
+        f"{prediction['concurrency']} at once decode {format_rate(prediction['tokens_per_second'])} tokens/s together, "
         f"in {batches} micro-batch{'es' if batches != 1 else ''}. "
         f"Objective {prediction['objective']}: {format_seconds(prediction['objective_seconds'])}."
     )
@@ -398,7 +398,7 @@ def hops_table(prediction: Any, nodes: dict[str, Any]) -> Table:
         table.add_row(
             f"{name_of(hop['source'], nodes)} → {name_of(hop['target'], nodes)}",
             *(format_seconds(hop[part]) for part in parts),
-            f"{hop['bandwidth_bytes_per_second'] / 1e6:.3g} MB/s",
+            f"{format_rate(hop['bandwidth_bytes_per_second'] / 1e6)} MB/s",
         )
     return table
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence, Sized
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
-from meshinfer.base.units import format_bytes, format_layers, format_seconds
+from meshinfer.base.units import format_bytes, format_layers, format_rate, format_seconds
 from meshinfer.planning.all_reduce import can_add_up, machine_of
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Declined, Plan, Refusal, SeatMemory
@@ -123,10 +123,10 @@ def _figures(plan: Plan) -> str:
     prediction = plan.prediction
     assert prediction is not None
     ttft = format_seconds(prediction.ttft_seconds)
-    speed = f"{prediction.tokens_per_second_alone:.3g} tokens/s alone, first token after {ttft}"
+    speed = f"{format_rate(prediction.tokens_per_second_alone)} tokens/s alone, first token after {ttft}"
     if prediction.objective != "throughput":
         return speed
-    return f"{speed}, {prediction.served_tokens_per_second:.3g} tokens/s for {prediction.concurrency} at once"
+    return f"{speed}, {format_rate(prediction.served_tokens_per_second)} tokens/s for {prediction.concurrency} at once"
 
 
 def _why_kept(plans: Sequence[Plan]) -> str:
@@ -188,7 +188,7 @@ def _why_not(topology: Topology, choice: Plan, other: Plan) -> str:
         return f"needs {abs(more)} {'more' if more > 0 else 'fewer'} node{'s' if abs(more) > 1 else ''}: {links}"
     if prediction.objective != "fit" and other.objective_seconds > choice.objective_seconds * (1 + 1e-9):
         nodes = f"{more:+d} node{'s' if abs(more) > 1 else ''}, " if more else ""
-        return f"slower: {takes(other.prediction, choice.prediction)}; {nodes}{prediction.tokens_per_second_alone:.3g} tokens/s alone, {links}"
+        return f"slower: {takes(other.prediction, choice.prediction)}; {nodes}{format_rate(prediction.tokens_per_second_alone)} tokens/s alone, {links}"
     if len(other.memory) == len(choice.memory) == 1:
         here, there = other.memory[0], choice.memory[0]
         if format_bytes(here.free_bytes) == format_bytes(there.free_bytes):
@@ -230,7 +230,7 @@ def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: P
     verdict = f"{slower:.2%} slower" if slower > 0 else "not faster"
     text = (
         f"{name(topology, node.node_id)} would not help: with it {takes(with_it, without)} "
-        f"({verdict}; {with_it.tokens_per_second_alone:.3g} instead of {without.tokens_per_second_alone:.3g} tokens/s "
+        f"({verdict}; {format_rate(with_it.tokens_per_second_alone)} instead of {format_rate(without.tokens_per_second_alone)} tokens/s "
         f"alone)"
     )
     return Declined(node.node_id, with_it.objective_seconds, without.objective_seconds, _clip(text, 512))

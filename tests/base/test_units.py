@@ -14,6 +14,7 @@ from meshinfer.base.units import (
     KIB,
     MIB,
     format_bytes,
+    format_rate,
     format_seconds,
     format_wait,
     parse_bytes,
@@ -85,6 +86,10 @@ def test_format_bytes(count, shown):
 )  # fmt: skip
 def test_format_seconds(seconds, shown):
     assert format_seconds(seconds) == shown
+
+
+def test_format_rate_has_no_exponent():
+    assert [format_rate(rate) for rate in (0.5812, 17.44, 999.6, 1940.2)] == ["0.581", "17.4", "1000", "1940"]
 
 
 @pytest.mark.parametrize("text", ["smollm2-135m", "HuggingFaceTB/SmolLM2-135M-Instruct", "a/b", "Qwen2.5_1-x"])
