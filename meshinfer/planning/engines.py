@@ -41,9 +41,9 @@ def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engi
     return tuple(engine for engine in engines_of(card) if engine in engines and offers(node, engine))
 
 
-def free_for(node: NodeCard, card: ModelCard) -> int:
-    """The node's free memory in all pools that its engines can use for the model."""
-    engines = engines_on(node, card)
+def free_for(node: NodeCard, card: ModelCard, forced: str = "") -> int:
+    """The node's free memory in all pools that its engines, or the forced one, can use for the model."""
+    engines = engines_on(node, card, (forced,) if forced else BOTH)
     further = sum(node.free_bytes(each.pool) for each in node.pools) if LLAMA_ENGINE in engines else 0
     return node.memory_free_bytes + further if engines else 0
 

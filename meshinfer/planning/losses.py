@@ -97,7 +97,7 @@ def _lost(
         ),
         topology.links,
     )
-    free = sum(free_for(node, card) for node in left.nodes)
+    free = sum(free_for(node, card, placement.forced_engine) for node in left.nodes)
     if card.model_id in only_there:
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
