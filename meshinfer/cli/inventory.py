@@ -55,7 +55,7 @@ def list_usable(
 
 
 def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, Any]]:
-    from meshinfer.models.sources.other_stores import found_models
+    from meshinfer.models.sources.other_stores import not_stored
 
     def row(model: str, digest: str, size_bytes: int, where: list[str]) -> dict[str, Any]:
         return {"id": model, "digest": digest, "size_bytes": size_bytes, "where": where}
@@ -67,9 +67,10 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
             where = [name_of(node, nodes) for node in dict.fromkeys([*each["node_ids"], *each.get("part_bytes", ())])]
             rows[each["model_id"]] = row(each["model_id"], each["digest"], each["file_bytes"], where)
     if not api:
-        for held in store_of(home).held():
+        store = store_of(home)
+        for held in store.held():
             rows.setdefault(held.model_id, row(held.model_id, held.digest, held.file_bytes, ["this node"]))
-        for other in found_models():
+        for other in not_stored(store, reads_headers=False):
             if not other.problem:
                 rows.setdefault(other.model_id, row(other.name, "", other.size_bytes, [other.program]))
     return list(rows.values())
@@ -176,9 +177,13 @@ def print_field(url: str, api_key: str, model: str, field: str) -> None:
 
 def print_model(url: str, api_key: str, model: str) -> None:
     """Print the facts about a model of the mesh."""
+    from meshinfer.models.formats.extras import extra_title
+
     shown = post(url, api_key, "/api/show", {"model": model})
     details, info = shown["details"], shown["model_info"]
-    family, extra = details["family"], info.get("meshinfer.extra")
+    family, engines, extra = details["family"], info.get("meshinfer.engines", "mlx"), info.get("meshinfer.extra")
+    if extra and extra != engines:
+        engines += f" (needs {extra_title(extra)})"
     table = Table("", "")
     for label, value in (
         ("architecture", family),
@@ -188,7 +193,7 @@ def print_model(url: str, api_key: str, model: str) -> None:
         ("embedding length", info[f"{family}.embedding_length"]),
         ("quantization", details["quantization_level"]),
         ("format", details.get("format", "safetensors")),
-        ("engines", info.get("meshinfer.engines", "mlx") + (f" (needs the extra {extra})" if extra else "")),
+        ("engines", engines),
         ("capabilities", ", ".join(shown["capabilities"])),
     ):
         table.add_row(f"  {label}", printable(str(value)))

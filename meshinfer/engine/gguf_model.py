@@ -42,7 +42,7 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
             do="pull the adapter's directory as PEFT or mlx-lm saved it",
         )
     if refusal := llama_refusal(header):
-        raise BadInput(f"{files[0].name} {refusal}")
+        raise BadInput(f"{files[0].name} {refusal}", do="choose another model")
     needs_llama = bool(mlx_refusal(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
     notes = write_text_files(header, directory)

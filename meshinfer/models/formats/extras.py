@@ -62,6 +62,11 @@ def _version(package: str) -> str:
         return ""
 
 
+def extra_title(extra: str) -> str:
+    """What messages call `extra`."""
+    return "llama.cpp" if extra == LLAMA else f"the extra {extra}"
+
+
 def install_command(extra: str) -> str:
     """The command with which a user installs `extra`."""
     return "meshinfer engine install" if extra == LLAMA else f"meshinfer extras install {extra}"
@@ -90,7 +95,7 @@ def require_extra(extra: str, model: str) -> None:
     """
     if extra and extra not in installed_extras():
         raise MissingExtra(
-            f"{model} needs the extra {extra}, which is not installed on this node",
+            f"{model} needs {extra_title(extra)}, which is not installed on this node",
             do=f"run `{install_command(extra)}`",
         )
 

@@ -81,7 +81,7 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
         NoRoom: its weights are larger than `staging.mesh_memory_bytes`.
         MissingExtra: `runs` is true, and no known node has the extra that the model needs.
     """
-    read_model_header(parts, vocabulary=False)  # reports damage without the start of a process
+    header = read_model_header(parts, vocabulary=False)  # reports damage without the start of a process
     weights = stored_gguf_names(len(parts))
     for left in staging.files.iterdir():  # of an earlier attempt, perhaps one of a release that converted the file
         if left.name not in weights:
@@ -89,10 +89,15 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
     derived = engine_jobs.derive_from_gguf(parts, staging.files, watch)
     if 0 < staging.mesh_memory_bytes < derived.weight_bytes:
         name = typed_name(staging.model_id)
+        do = "choose a smaller quantisation or add a node"
+        if header.get("expert_count"):
+            do += ", or let it run slowly with --experts-on-disk"
+        if not staging.provenance.origin.startswith("/"):  # `plan` takes no path
+            do += f"; `meshinfer plan {name}` shows what else helps"
         raise NoRoom(
             f"{name} needs {format_bytes(derived.weight_bytes)} for its weights, "
             f"but this mesh has {format_bytes(staging.mesh_memory_bytes)} of memory",
-            do=f"choose a smaller quantisation or add a node; `meshinfer plan {name}` shows what else helps",
+            do=do,
         )
     if runs and derived.extra not in staging.mesh_extras:
         require_extra(derived.extra, typed_name(staging.model_id))

@@ -66,12 +66,13 @@ def found_models() -> tuple[FoundModel, ...]:
     return tuple(found.values())
 
 
-def not_stored(store: ModelStore) -> tuple[FoundModel, ...]:
+def not_stored(store: ModelStore, *, reads_headers: bool = True) -> tuple[FoundModel, ...]:
     """The entries of `found_models` that are not in `store`, under any id. Blocks."""
     manifests = store.manifests()
     known = {each.info.card.model_id for each in manifests} | {each.origin for each in manifests}
     known |= {each.info.repository.rpartition("@")[0] for each in manifests}
-    return tuple(_judged(model) for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
+    others = (model for model in found_models() if known.isdisjoint((model.model_id, str(model.path))))
+    return tuple(map(_judged, others) if reads_headers else others)
 
 
 def _judged(model: FoundModel) -> FoundModel:

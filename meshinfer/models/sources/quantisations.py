@@ -121,7 +121,9 @@ def _no_such(models: Collection[str], tag: str, where: str) -> BadInput:
         return BadInput(f"{where} has no model in GGUF format", do=f"pull {where} without a tag" if tag else "")
     tags = tags_in(models)
     best = quantisation_of(min(models, key=_rank)) or tags[0]
-    return BadInput(f"{where} has no {tag[:80]}, only {', '.join(tags[:60])}", do=f"name one of these: {where}:{best}")
+    return BadInput(
+        f"{where} has no {tag[:80]}, only {', '.join(tags[:60])}", do=f"name one of these, as in {where}:{best}"
+    )
 
 
 def _rank(name: str) -> int:

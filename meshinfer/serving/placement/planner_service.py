@@ -406,9 +406,10 @@ class PlannerService:
             if not plans:
                 why = refusals[0].explanation if refusals else "no live node can hold the model"
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
+                has_own_remedy = bool(refusals) and refusals[0].constraint == "engine"
                 raise error(
                     f"{why.removesuffix('.')}. Left out, since they do not answer: {names[:500]}" if silent else why,
-                    do="`meshinfer plan MODEL` shows every candidate with its numbers",
+                    do="" if has_own_remedy else "`meshinfer plan MODEL` shows every candidate with its numbers",
                 )
             for candidate in plans:
                 tried = Tried("", epoch)

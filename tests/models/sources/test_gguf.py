@@ -14,9 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 from huggingface_hub import constants
+from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra, NoRoom
 from meshinfer.base.ids import ModelId
+from meshinfer.cli.app import app
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver
@@ -113,6 +115,8 @@ def test_quantisations_are_stored_side_by_side_and_once(
     (cached,) = Path(constants.HF_HUB_CACHE).glob(f"*/snapshots/*/UD-IQ1_M/{parts[0].name}")
     assert cached.samefile(stored_gguf(store.path(LARGE))[0])
     assert not_stored(store) == ()
+    listed = CliRunner().invoke(app, ["list", "--json", "--home", str(store.root.parent)], env={"MESHINFER_API": ""})
+    assert {row["where"][0] for row in json.loads(listed.stdout)} == {"this node"}, "not again from the hub's cache"
     hub.served.clear()
     assert get(store, f"{REPOSITORY}:Q4_K_M").card.model_id == REPOSITORY
     store.remove(LARGE)
@@ -126,9 +130,9 @@ def test_quantisations_are_stored_side_by_side_and_once(
     ("tag", "options", "kind", "said"),
     [
         ("Q8_0", {}, CorruptModel, r"^tiny-Q8_0.gguf of owner/tiny-GGUF is cut short: it has [\d,]+ of [\d,]+ bytes"),
-        ("Q6_K", {}, BadInput, r"^tiny-Q6_K.gguf of owner/tiny-GGUF has the architecture 'otter3'"),
+        ("Q6_K", {}, BadInput, r"^tiny-Q6_K.gguf of owner/tiny-GGUF has the architecture 'otter3'.*Choose"),
         ("Q4_K_M", {"mesh_memory_bytes": 1000}, NoRoom, r"^owner/tiny-GGUF:Q4_K_M needs .* but this mesh has 1000 B"),
-        ("Q4_K_M", {}, MissingExtra, r"^owner/tiny-GGUF:Q4_K_M needs the extra llama.*meshinfer engine install"),
+        ("Q4_K_M", {}, MissingExtra, r"^owner/tiny-GGUF:Q4_K_M needs llama.cpp, .*meshinfer engine install"),
     ],
 )
 def test_what_cannot_run_is_refused_before_its_download(
@@ -145,6 +149,11 @@ def test_what_cannot_run_is_refused_before_its_download(
         get(store, f"{REPOSITORY}:{tag}", **options)
     assert only_headers_were_read(hub)
     assert store.unfinished() == {}
+
+
+def test_a_file_that_is_too_large_gets_only_remedies_that_work(store: ModelStore, tmp_path: Path) -> None:
+    with pytest.raises(NoRoom, match=r"add a node, or let it run slowly with --experts-on-disk\.$"):
+        get(store, tiny_model("qwen35moe", tmp_path), mesh_memory_bytes=1000)
 
 
 def test_a_node_without_the_extra_stores_the_same_files_for_a_mesh_that_has_it(

@@ -58,7 +58,7 @@ def test_without_a_tag_the_closest_to_4_bits_is_taken(names: tuple[str, ...], ta
 @pytest.mark.parametrize("tag", ["F16", "Q5_0", "banana"])
 def test_a_wrong_tag_lists_those_that_exist(tag: str) -> None:
     listed = "a-Compact, TQ1_0, UD-IQ1_M, IQ3_XXS, MXFP4_MOE, NVFP4, Q4_K_M, UD-Q4_K_M, UD-Q4_K_XL, Q8_0, BF16"
-    with pytest.raises(BadInput, match=f"o/a has no {tag}, only {listed}. Name one of these: o/a:Q4_K_M"):
+    with pytest.raises(BadInput, match=f"o/a has no {tag}, only {listed}. Name one of these, as in o/a:Q4_K_M"):
         chosen_files(FILES, tag, "o/a")
 
 
