@@ -39,7 +39,7 @@ INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 SOURCE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 """Of the source package of `LLAMA_VERSION` on PyPI."""
 
-Report = Callable[[int, int], None]
+OnProgress = Callable[[int, int], None]
 """Called with the bytes or steps that are done, and their total or 0."""
 
 _INDEX_SECONDS = 10.0
@@ -93,7 +93,7 @@ class _Links(HTMLParser):
         self.found += [value for name, value in attrs if (tag, name) == ("a", "href") and value]
 
 
-def fetch_wheel(index: str, folder: str, report: Report) -> Path:
+def fetch_wheel(index: str, folder: str, report: OnProgress) -> Path:
     """The wheel for this Python from a folder of a simple index (PEP 503). A stopped download continues.
 
     Raises:
@@ -111,7 +111,7 @@ def fetch_wheel(index: str, folder: str, report: Report) -> Path:
             raise PeerLost(f"{index} cannot be reached: {one_line(error)}") from error
 
 
-def _download(page_url: str, directory: Path, report: Report) -> Path:
+def _download(page_url: str, directory: Path, report: OnProgress) -> Path:
     with open_client() as client:
         page = client.get(page_url, timeout=_INDEX_SECONDS).raise_for_status()
         links = _Links()
@@ -164,7 +164,7 @@ def _build_directory(backend: LlamaBackend) -> Path:
     return _directory(f"{backend}-compiled-{_short_digest(repr(facts))}")
 
 
-def build_wheel(backend: LlamaBackend, report: Report = lambda _done, _total: None) -> Path:
+def build_wheel(backend: LlamaBackend, report: OnProgress = lambda _done, _total: None) -> Path:
     """Compile the source package from the user's package index.
 
     Raises:
@@ -184,7 +184,7 @@ def build_wheel(backend: LlamaBackend, report: Report = lambda _done, _total: No
         return wheel.replace(directory / wheel.name)
 
 
-def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: Report) -> int:
+def _compile(backend: LlamaBackend, scratch: Path, log: Path, report: OnProgress) -> int:
     hook, requirement = scratch / "hook.cmake", scratch / "requirement.txt"
     hook.write_text(_HOOK, encoding="utf-8")
     requirement.write_text(f"{LLAMA_PACKAGE}=={LLAMA_VERSION} --hash=sha256:{SOURCE_SHA256}\n", encoding="utf-8")
