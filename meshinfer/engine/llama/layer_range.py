@@ -25,7 +25,7 @@ from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
-from meshinfer.engine.llama.slices import Content, Slice, slice_of
+from meshinfer.engine.llama.slices import SHORT_ROPE, Content, Slice, slice_of
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
@@ -165,7 +165,7 @@ def load_range(
         if layers.embedding:
             read_stored(layers.embedding, embedding.data)
             reports.read(embedding.nbytes)
-        if is_whole and not mapped:
+        if is_whole and not mapped and SHORT_ROPE not in header.tensors:
             absent = frozenset[int]()
             model = _load_file(files[0], parameters, lambda part: reports.reached(int(part * weight_bytes)))
         else:

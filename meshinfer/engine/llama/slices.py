@@ -35,6 +35,10 @@ from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
 ENTRY, EXIT = "entry", "exit"
 """In place of a node's name: the input of the slice's first layer, and the output of its last."""
 
+SHORT_ROPE, _LONG_ROPE = "rope_factors_short.weight", "rope_factors_long.weight"
+"""LongRoPE (Phi-3, Phi-4-mini, MiniCPM). llama.cpp chooses between them by the size of the KV pool, so a pool that grows would
+invalidate the cached keys and change a running answer. A slice has the long factors under both names; mlx-lm uses only those too."""
+
 _STUB_VOCABULARY = 32
 """Of a slice that needs no token ids and computes no logits. llama.cpp reserves logits for each row that passes the last layer."""
 _STUB_TABLE_ROWS = 2
@@ -147,6 +151,9 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
     is_first, is_last = start == 0, end == count
     if start >= end or not ({start, end} == {0, count} or {start, end} <= {0, *legal_cuts(header), count}):
         raise BadInput(f"layers {start} to {end - 1} of this {header.architecture} model cannot be a stage")
+    if SHORT_ROPE in header.tensors and (long := header.tensors.get(_LONG_ROPE)):
+        offsets, files = {**header.offsets, SHORT_ROPE: long.offset}, {**header.files, SHORT_ROPE: long.file}
+        header = replace(header, offsets=offsets, files=files)
     has_vocabulary = is_last or header.architecture in _READING_TOKEN_IDS
     metadata = _Metadata(header, header.shapes[EMBEDDING][0] if has_vocabulary else _STUB_VOCABULARY)
     if is_first and is_last:

@@ -235,6 +235,12 @@ def test_an_illegal_cut_is_refused(tmp_path: Path) -> None:
         load_range(stored("smollm3", tmp_path), 0, 3)
 
 
+@pytest.mark.parametrize("cut_points", [[], [2]], ids=["whole", "slice"])
+def test_long_rope_does_not_depend_on_the_size_of_the_pool(cut_points: list[int], tmp_path: Path) -> None:
+    directory = stored("phi3+long", tmp_path, keys={"rope.scaling.original_context_length": 512})
+    assert_same(logits_of(directory, cut_points, settings={"n_ctx": 256}), logits_of(directory))
+
+
 @pytest.mark.slow
 def test_gemma_27b_keeps_its_attention_scale_or_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = stored("gemma3", tmp_path, layers=62, keys={"attention.key_length": 64, "attention.value_length": 64})
