@@ -35,6 +35,10 @@ SPARE_LOGIT_ROWS = 16
 """Rows of logits beyond one for each slot, for draft tokens."""
 LAST_STAGE_LOGITS = 4
 """Copies of the logits in the RAM of a last stage that gets hidden states: llama.cpp's output buffer is that much larger."""
+ALWAYS_TIED = frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"})
+"""llama.cpp reads no LM head of their own, so a last stage also has the embedding in its RAM."""
+_REPACKED_KINDS = frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"})
+"""On x86, llama.cpp rearranges matrices of these formats. A tied LM head is then a second copy of the embedding."""
 _FLOAT_BYTES = 4
 
 
@@ -54,10 +58,13 @@ def ram_pool(node: NodeCard) -> str | None:
 
 
 def llama_kv_format(card: ModelCard, wanted: KvFormat) -> KvFormat:
-    """The format that llama.cpp uses if it is asked for this one: 8 bits need heads that consist of whole groups."""
+    """The format that llama.cpp uses if it is asked for this one.
+
+    8 bits need heads that consist of whole groups, and flash attention, which it has not for Grok.
+    """
     pair = 4 * GROUP * max(1, card.attention_heads)
     has_odd_heads = any(layer.attention_flops_per_pair % pair for layer in card.layers)
-    return "f16" if wanted == "q8" and has_odd_heads else wanted
+    return "f16" if wanted == "q8" and (has_odd_heads or card.model_type == "grok") else wanted
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +155,10 @@ class LlamaNeeds:
         pair = _FLOAT_BYTES * (1 + card.attention_heads) if self.kv_format == "f32" else 2
         return chunk * (_FLOAT_BYTES * (6 * carried + widest) + pair * self._pool_tokens)
 
+    def _has_embedding(self, start: int, end: int) -> bool:
+        card = self.card
+        return start == 0 or (end == card.layer_count and card.tied_embeddings and card.model_type in ALWAYS_TIED)
+
     def _ends(self, start: int, end: int, *, has_embedding: bool) -> DeviceBytes:
         """What the seat's last device holds besides its layers. A tied LM head needs no copy of an embedding that is there."""
         card, draft = self.card, self._draft if start == 0 else DeviceBytes()
@@ -176,7 +187,7 @@ class LlamaNeeds:
     def in_ram_anyway(self, start: int, end: int) -> DeviceBytes:
         """What the RAM holds for the seat, wherever its layers are."""
         card = self.card
-        weights = _stored(card.every_stage) + (_stored(card.embedding) if start == 0 else 0)
+        weights = _stored(card.every_stage) + (_stored(card.embedding) if self._has_embedding(start, end) else 0)
         cache = llama_host_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
         logits = 1 if start == 0 else LAST_STAGE_LOGITS if end == card.layer_count else 0
         return DeviceBytes(weights, cache, self._compute + logits * self._logits)
@@ -186,7 +197,8 @@ class LlamaNeeds:
         cpu_end, on_disk = end - offload.gpu_layers, start + offload.disk_expert_layers
         experts = self.experts[max(cpu_end, start + offload.cpu_expert_layers, on_disk)] - self.experts[on_disk]
         base = self.in_ram_anyway(start, end)
-        ends = DeviceBytes() if offload.gpus else self._ends(start, end, has_embedding=start == 0)
+        is_shared = self._has_embedding(start, end) and self.card.head_kind not in _REPACKED_KINDS
+        ends = DeviceBytes() if offload.gpus else self._ends(start, end, has_embedding=is_shared)
         passing = self.page_cache_bytes if offload.disk_expert_layers else 0
         placeholders = self.placeholder_bytes(start, end)[0] if cpu_end > start else 0
         return DeviceBytes(

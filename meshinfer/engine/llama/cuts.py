@@ -59,7 +59,7 @@ _OBSTACLES = {
 }  # fmt: skip
 
 
-class Stream(NamedTuple):
+class CarriedStream(NamedTuple):
     """Floats that pass a cut for each token: a result of an earlier layer."""
 
     node: str
@@ -102,20 +102,20 @@ def tensor_use(header: GgufHeader, name: str) -> int:
 # --- what passes a cut ----------------------------------------------------------------------------
 
 
-def streams(header: GgufHeader, cut: int) -> tuple[Stream, ...]:
+def streams(header: GgufHeader, cut: int) -> tuple[CarriedStream, ...]:
     """What the layers from `cut` on read of the earlier ones. The first is the residual stream, or all four of them."""
     hidden, copies = header.get("embedding_length"), header.get("hyper_connection.count") or 1
-    found = [Stream("l_out", cut - 1, copies * hidden)]
+    found = [CarriedStream("l_out", cut - 1, copies * hidden)]
     if block := header.get("attn_res.block_size"):
-        found += [Stream("l_out", start - 1, hidden) for start in range(0, cut, block)]
+        found += [CarriedStream("l_out", start - 1, hidden) for start in range(0, cut, block)]
     if header.architecture == "deepseek41":
-        found.append(Stream("hc_pre", cut - 1, copies))  # how the next layer mixes the residual streams
-        found += [Stream("attn_norm", layer, hidden) for layer in shadows(header, cut)]
+        found.append(CarriedStream("hc_pre", cut - 1, copies))  # how the next layer mixes the residual streams
+        found += [CarriedStream("attn_norm", layer, hidden) for layer in shadows(header, cut)]
         # One tensor has the n-gram tables of all layers, so the stage with the first looks up the rows for all.
         tables = header.get(NGRAM_LAYERS, ())
         for layer in (each for each in tables if tables[0] < cut <= each):
             heads = (header.get("ple.ngram_size") - 1) * header.get("ple.heads_per_ngram")
-            found.append(Stream("engram_rows", layer, heads * header.get("embedding_length_per_layer_input")))
+            found.append(CarriedStream("engram_rows", layer, heads * header.get("embedding_length_per_layer_input")))
     return tuple(found)
 
 

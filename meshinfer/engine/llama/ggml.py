@@ -17,7 +17,7 @@ INPUT_FLAG = 1
 _WEIGHTS_USAGE = 1
 
 
-class Tensor(ctypes.Structure):
+class GgmlTensor(ctypes.Structure):
     """`ggml_tensor`."""
 
     _fields_ = (
@@ -40,7 +40,7 @@ class Tensor(ctypes.Structure):
 
 TENSOR_STRIDE: int = ggml_function("ggml_tensor_overhead", ctypes.c_size_t)()
 """The distance between the tensors of a context that holds no data. Each has a header of 32 bytes."""
-if ctypes.sizeof(Tensor) + 32 != TENSOR_STRIDE:
+if ctypes.sizeof(GgmlTensor) + 32 != TENSOR_STRIDE:
     raise MissingExtra("this version of llama.cpp has other tensors", do="run `meshinfer engine install`")
 
 _COLUMNS = {"ne": "4i8", "nb": "4u8", "op": "i4", "op_params": "16i4", "flags": "i4", "src": "10u8", "view_src": "u8"}
@@ -48,7 +48,7 @@ TENSOR_ROW = np.dtype(
     {
         "names": list(_COLUMNS),
         "formats": list(_COLUMNS.values()),
-        "offsets": [getattr(Tensor, name).offset for name in _COLUMNS],
+        "offsets": [getattr(GgmlTensor, name).offset for name in _COLUMNS],
         "itemsize": TENSOR_STRIDE,
     }
 )
@@ -100,5 +100,5 @@ def host_buffer(address: int, size_bytes: int, *, holds_weights: bool = False) -
 
 def bind(tensor: int, buffer: int, address: int) -> None:
     """Give a tensor its memory, in a `host_buffer`."""
-    fields = Tensor.from_address(tensor)
+    fields = GgmlTensor.from_address(tensor)
     fields.buffer, fields.data = buffer, address

@@ -22,11 +22,11 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.cuts import EMBEDDING, HEAD, layer_count
 from meshinfer.engine.llama.devices import model_parameters
-from meshinfer.engine.llama.ggml import TENSOR_STRIDE, Tensor
+from meshinfer.engine.llama.ggml import TENSOR_STRIDE, GgmlTensor
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook, embedding_lookup
 from meshinfer.engine.llama.library import failure, lc, logged_lines
 from meshinfer.engine.llama.slice_file import load_slice
-from meshinfer.engine.llama.slices import Content, Role, Slice, slice_of
+from meshinfer.engine.llama.slices import Role, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader
 from meshinfer.topology.placement import NO_OFFLOAD
 
@@ -46,7 +46,7 @@ class _Recording:
         self._cut = GraphCut(layers, np.zeros(1, np.uint8), frozenset(), _BATCH_TOKENS, resources)
         parameters = model_parameters(NO_OFFLOAD, len(layers.layers))
         parameters.no_alloc = True
-        empty = replace(layers, tensors=tuple((tensor, Content.ZEROS) for tensor, _ in layers.tensors))
+        empty = replace(layers, tensors=tuple((tensor, TensorContent.ZEROS) for tensor, _ in layers.tensors))
         model, _ = load_slice(empty, parameters, directory, resources)
         if not model:
             raise failure("llama.cpp cannot load this model", CorruptModel)
@@ -69,8 +69,8 @@ class _Recording:
 
     def __getitem__(self, address: int) -> Any:
         if address in self._addresses:
-            return Tensor.from_buffer(self._copy, address - self._addresses.start)
-        return Tensor.from_address(address)
+            return GgmlTensor.from_buffer(self._copy, address - self._addresses.start)
+        return GgmlTensor.from_address(address)
 
     def origin(self, address: int) -> int:
         """The node without what only the last layer has: the selection of the rows that get logits, and reshapes around it."""

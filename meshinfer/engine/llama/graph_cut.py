@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama import ggml
-from meshinfer.engine.llama.cuts import EMBEDDING, Stream
-from meshinfer.engine.llama.ggml import POINTER, TENSOR_STRIDE, Tensor
+from meshinfer.engine.llama.cuts import EMBEDDING, CarriedStream
+from meshinfer.engine.llama.ggml import POINTER, TENSOR_STRIDE, GgmlTensor
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.slices import ENTRY, EXIT, Slice
 
@@ -52,7 +52,7 @@ class Graph:
 
     def named(self, name: str) -> list[int]:
         text = name.encode() + b"\0"
-        names = np.ndarray(len(self.rows), f"S{len(text)}", self._memory, Tensor.name.offset, (TENSOR_STRIDE,))
+        names = np.ndarray(len(self.rows), f"S{len(text)}", self._memory, GgmlTensor.name.offset, (TENSOR_STRIDE,))
         return self.where(names == text)
 
     def readers(self, tensor: int) -> list[int]:
@@ -60,7 +60,7 @@ class Graph:
 
 
 def _at(address: int) -> Any:
-    return Tensor.from_address(address)
+    return GgmlTensor.from_address(address)
 
 
 def _accept(*_arguments: object) -> bool:
@@ -141,7 +141,7 @@ class GraphCut:
             resources.callback(ggml.free_buffer, buffer)
             self._buffers[array.ctypes.data] = buffer
         self._entry_distance: int | None = None
-        self._exits: dict[Stream, tuple[int, int]] = {}
+        self._exits: dict[CarriedStream, tuple[int, int]] = {}
         """The node of each stream that this stage computes, and its number of elements."""
         self._graph_tokens = 0
 
@@ -207,13 +207,13 @@ class GraphCut:
         ggml.add_to_graph(graph.graph, leaf)
         return leaf
 
-    def _find(self, graph: Graph, lookup: int, stream: Stream, node: str) -> int:
+    def _find(self, graph: Graph, lookup: int, stream: CarriedStream, node: str) -> int:
         if node == ENTRY:
             if self._entry_distance is None:
                 self._entry_distance = _find_entry(graph, lookup) - lookup
             found = [lookup + self._entry_distance]
         elif node != EXIT:
-            found = graph.named(node)
+            found = graph.named(node) or graph.named(node.replace("l_out", "l_last"))
         elif stream.width == _at(lookup).ne[0]:
             found = _final_norm_input(graph)
         else:  # several residual streams, which are mixed before the final norm
@@ -224,7 +224,7 @@ class GraphCut:
         return found[-1]
 
 
-def _unexpected(stream: Stream) -> MeshinferError:
+def _unexpected(stream: CarriedStream) -> MeshinferError:
     return MeshinferError(
         f"llama.cpp's graph of this model has no {stream.node} of layer {stream.layer} to pass between stages",
         do="run the model on one node",

@@ -25,7 +25,7 @@ from meshinfer.engine.llama.graph_check import check_slice
 from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
-from meshinfer.engine.llama.slices import SHORT_ROPE, Content, Slice, slice_of
+from meshinfer.engine.llama.slices import SHORT_ROPE, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
@@ -149,7 +149,7 @@ def load_range(
     layers = layers.with_mapped(mapped)
     is_whole = layers.is_first and layers.is_last
     unused = {name for name in header.tensors if is_whole and tensor_use(header, name) == UNUSED}
-    on_disk = {tensor.name for tensor, content in layers.tensors if content is Content.MAPPED}
+    on_disk = {tensor.name for tensor, content in layers.tensors if content is TensorContent.MAPPED}
     needed = [tensor for tensor in layers.sources if tensor.name not in unused]
     weight_bytes = sum(tensor.size_bytes for tensor in needed if tensor.name not in on_disk)
     reports = _Progress(progress, weight_bytes, end - start)

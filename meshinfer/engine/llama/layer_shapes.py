@@ -28,6 +28,7 @@ _INDEXER_ROWS = {
 """Sparse attention: the rows that the indexer caches for a token. Pooling needs more than one."""
 _COMPRESSED = frozenset({"deepseek4", "deepseek41"})
 _DSV4_OVERLAPPING_RATIO = 4
+_ROTATED_BLOCK = 64
 _CELL_BLOCK, _CHUNK_TOKENS = 256, 512
 """llama.cpp rounds its caches up to whole blocks. A window's cache also holds one chunk of a prompt."""
 
@@ -73,6 +74,14 @@ def layer_shapes(header: GgufHeader, layers: int) -> list[LayerShape]:
 def has_cache_per_sequence(header: GgufHeader) -> bool:
     """Whether llama.cpp gives each sequence a KV cache of the whole context's size, instead of one for all."""
     return header.architecture in _COMPRESSED
+
+
+def has_unlike_heads(header: GgufHeader) -> bool:
+    """Whether only some layers' heads can be rotated for a KV cache of 8 bits. llama.cpp judges all by the first layer."""
+    return any(
+        len({_head_size(header, key, in_window) % _ROTATED_BLOCK == 0 for in_window in (False, True)}) > 1
+        for key in ("attention.key_length", "attention.value_length")
+    )
 
 
 def number(header: GgufHeader, key: str, layer: int = 0, default: int = 0) -> int:

@@ -26,12 +26,12 @@ from meshinfer.base.errors import CorruptModel
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.ggml import POINTER
 from meshinfer.engine.llama.library import lc
-from meshinfer.engine.llama.slices import Content, Slice
+from meshinfer.engine.llama.slices import Slice, TensorContent
 from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufTensor, GgufValueType
 from meshinfer.system import c_streams
 
 _ALIGNMENT = 32
-_OUTSIDE = (Content.MAPPED, Content.ABSENT)
+_OUTSIDE = (TensorContent.MAPPED, TensorContent.ABSENT)
 
 
 def _padded(size: int) -> int:
@@ -51,7 +51,9 @@ class SliceFile:
 
     def __init__(self, layers: Slice, on_read: Callable[[int], None] = lambda _: None) -> None:
         self._on_read = on_read
-        self._tensors = sorted(layers.tensors, key=lambda each: (each[1] is not Content.STORED, each[1] in _OUTSIDE))
+        self._tensors = sorted(
+            layers.tensors, key=lambda each: (each[1] is not TensorContent.STORED, each[1] in _OUTSIDE)
+        )
         offsets = [0, *accumulate(_padded(tensor.size_bytes) for tensor, _ in self._tensors)]
         parts = [b"GGUF", struct.pack("<IQQ", 3, len(self._tensors), len(layers.metadata))]
         for key, (value, types) in layers.metadata.items():
@@ -64,7 +66,7 @@ class SliceFile:
         self._header = header.ljust(_padded(len(header)), b"\0")
         self._offsets = [len(self._header) + offset for offset in offsets]
         self.size_bytes = self._offsets[-1]
-        self.read_bytes = self._offsets[sum(content is Content.STORED for _, content in self._tensors)]
+        self.read_bytes = self._offsets[sum(content is TensorContent.STORED for _, content in self._tensors)]
         """The rest are zeros."""
 
     def read(self, offset: int, buffer: memoryview) -> int:
@@ -105,18 +107,20 @@ class _BufferType(ctypes.Structure):
 class _OutsideTensors:
     """Gives memory to mapped and absent tensors. All absent ones share pages that are never written."""
 
-    def __init__(self, tensors: Iterable[tuple[GgufTensor, Content]], resources: ExitStack) -> None:
+    def __init__(self, tensors: Iterable[tuple[GgufTensor, TensorContent]], resources: ExitStack) -> None:
         outside = [(tensor, content) for tensor, content in tensors if content in _OUTSIDE]
-        absent_bytes = max((tensor.size_bytes for tensor, content in outside if content is Content.ABSENT), default=1)
+        absent_bytes = max(
+            (tensor.size_bytes for tensor, content in outside if content is TensorContent.ABSENT), default=1
+        )
         zeros = self._buffer(mmap.mmap(-1, absent_bytes, access=mmap.ACCESS_COPY), resources)
         files: dict[Path, tuple[int, int]] = {}
         self._places: dict[bytes, tuple[int, int]] = {}
         for tensor, content in outside:
-            if content is Content.MAPPED and tensor.file not in files:
+            if content is TensorContent.MAPPED and tensor.file not in files:
                 with tensor.file.open("rb") as file:
                     files[tensor.file] = self._buffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), resources)
-            buffer, address = files[tensor.file] if content is Content.MAPPED else zeros
-            self._places[tensor.name.encode()] = buffer, address + tensor.offset * (content is Content.MAPPED)
+            buffer, address = files[tensor.file] if content is TensorContent.MAPPED else zeros
+            self._places[tensor.name.encode()] = buffer, address + tensor.offset * (content is TensorContent.MAPPED)
         self._zeros, self._names = zeros[1], dict[int, bytes]()
         self.pattern = b"^(" + b"|".join(map(re.escape, self._places)) + b")$"
         self.type = _BufferType(ggml.name_function(b"CPU_Mapped"), None, _Allocate(self._allocate))
@@ -131,7 +135,7 @@ class _OutsideTensors:
 
     def _allocate(self, _type: int, tensors: Any, number: int) -> int:
         for address in tensors[:number]:
-            tensor = ggml.Tensor.from_address(address)
+            tensor = ggml.GgmlTensor.from_address(address)
             ggml.bind(address, *self._places[tensor.name])
             self._names[address], tensor.name = tensor.name, b""
         return ggml.host_buffer(self._zeros, 0)  # the model wants one, and frees it
@@ -139,9 +143,9 @@ class _OutsideTensors:
     def restore_names(self) -> frozenset[int]:
         """Call this after loading. Returns the tensors of layers that are absent."""
         for address, name in self._names.items():
-            ggml.Tensor.from_address(address).name = name
+            ggml.GgmlTensor.from_address(address).name = name
         of_layers = (address for address, name in self._names.items() if name.startswith(b"blk."))
-        return frozenset(address for address in of_layers if ggml.Tensor.from_address(address).data == self._zeros)
+        return frozenset(address for address in of_layers if ggml.GgmlTensor.from_address(address).data == self._zeros)
 
 
 def load_slice(

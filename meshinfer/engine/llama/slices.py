@@ -23,7 +23,7 @@ from meshinfer.engine.llama.cuts import (
     LAYER_TENSOR,
     NGRAM_LAYERS,
     NGRAM_TABLE,
-    Stream,
+    CarriedStream,
     layer_count,
     legal_cuts,
     tensor_use,
@@ -31,6 +31,7 @@ from meshinfer.engine.llama.cuts import (
 )
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, GgufValueType
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
+from meshinfer.planning.llama_memory import ALWAYS_TIED
 
 ENTRY, EXIT = "entry", "exit"
 """In place of a node's name: the input of the slice's first layer, and the output of its last."""
@@ -47,8 +48,6 @@ _LEADING_COUNTS = ("leading_dense_block_count", "hash_layer_count")
 _NOT_BY_LAYER = re.compile(r"^general\.|dimension_sections|\.ple\.|\.engram\.|source_layers")
 """Arrays that may happen to have as many entries as there are layers."""
 _BY_NGRAM_LAYER = ("ple.layer_multipliers", "ple.head_offsets", "ple.head_vocab_sizes")
-_ALWAYS_TIED = frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"})
-"""llama.cpp reads no LM head of their own."""
 _READING_TOKEN_IDS = frozenset({"deepseek4", "deepseek41", "qwen4exp"})
 """Some of their layers choose experts or n-gram embeddings by token ids."""
 _ROPE_FACTORS_WITHOUT_WINDOW = frozenset({"gemma4", "lfm3"})
@@ -61,7 +60,7 @@ _SOFTMAX, _SIGMOID = 1, 2
 _FLAGS = (GgufValueType.ARRAY, GgufValueType.BOOL)
 
 
-class Content(Enum):
+class TensorContent(Enum):
     """What a slice has in one of its tensors."""
 
     STORED = auto()
@@ -97,11 +96,11 @@ class Slice:
     layers: tuple[Layer, ...]
     metadata: Mapping[str, tuple[Any, tuple[GgufValueType, ...]]]
     """Each value with its type, as in `GgufHeader.value_types`."""
-    tensors: tuple[tuple[GgufTensor, Content], ...]
+    tensors: tuple[tuple[GgufTensor, TensorContent], ...]
     """With their names in the slice, and their places in the stored files."""
-    inputs: Mapping[Stream, str]
+    inputs: Mapping[CarriedStream, str]
     """What comes from the previous stage, with its node in the graph. Empty for a stream that is only passed on."""
-    outputs: Mapping[Stream, str]
+    outputs: Mapping[CarriedStream, str]
     """The same for the next stage. One that is also an input is copied."""
     has_vocabulary: bool
     """Whether llama.cpp gets the real token ids. Otherwise its vocabulary is a stub."""
@@ -132,14 +131,19 @@ class Slice:
     @property
     def sources(self) -> tuple[GgufTensor, ...]:
         """The tensors that must be stored on this node."""
-        read = tuple(tensor for tensor, content in self.tensors if content in (Content.STORED, Content.MAPPED))
+        read = tuple(
+            tensor for tensor, content in self.tensors if content in (TensorContent.STORED, TensorContent.MAPPED)
+        )
         return (*read, self.embedding) if self.embedding else read
 
     def with_mapped(self, pattern: str) -> Slice:
         """This slice with the tensors on disk whose names in it match `pattern`. N-gram tables always are."""
         on_disk = re.compile("|".join(filter(None, (pattern, f"^{re.escape(NGRAM_TABLE)}$"))))
         tensors = tuple(
-            (tensor, Content.MAPPED if content is Content.STORED and on_disk.search(tensor.name) else content)
+            (
+                tensor,
+                TensorContent.MAPPED if content is TensorContent.STORED and on_disk.search(tensor.name) else content,
+            )
             for tensor, content in self.tensors
         )
         return replace(self, tensors=tensors)
@@ -158,7 +162,7 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
     metadata = _Metadata(header, header.shapes[EMBEDDING][0] if has_vocabulary else _STUB_VOCABULARY)
     if is_first and is_last:
         layers = tuple(Layer(each, Role.OWN) for each in range(count))
-        tensors = tuple((tensor, Content.STORED) for tensor in header.tensors.values())
+        tensors = tuple((tensor, TensorContent.STORED) for tensor in header.tensors.values())
         further = header.get("block_count") * header.get("num_loops", 1) - count + _loop_layers(metadata)
         return Slice(start, end, layers, metadata.values, tensors, {}, {}, has_vocabulary, further)
     layers = stage_layers(header, start, end)
@@ -198,6 +202,10 @@ def stage_layers(header: GgufHeader, start: int, end: int) -> tuple[Layer, ...]:
         before = before or [Layer(start - 1, Role.LEAD_IN)] * (start > 0)
         if (tables := header.get(NGRAM_LAYERS)) and start <= tables[0] < end:
             after = [Layer(each, Role.TRAILER) for each in tables if each >= end]
+    if header.architecture == "qwen4exp" and not all(cuts.recurrences(header)[start:end]):
+        # Without an n-gram layer, llama.cpp saves the indexer's cache without its positions.
+        before = [Layer(each, Role.LEAD_IN) for each in header.get(NGRAM_LAYERS, ()) if each < start]
+        after = [Layer(each, Role.TRAILER) for each in header.get(NGRAM_LAYERS, ()) if each >= end]
     while header.architecture in _DEEPSEEK2 and _is_lite(header, len(before + after) + end - start) > _is_lite(header):
         (before if start else after).append(Layer(start - 1, Role.LEAD_IN) if start else Layer(end, Role.TRAILER))
     return (*before, *(Layer(each, Role.OWN) for each in range(start, end)), *after)
@@ -209,12 +217,12 @@ def _is_lite(header: GgufHeader, layers: int = 0) -> bool:
     return layers in always or (layers, vocabulary_size(header)) == (with_llamas_vocabulary, 128256)
 
 
-def _nodes(header: GgufHeader, cut: int, layers: tuple[Layer, ...], metadata: _Metadata) -> dict[Stream, str]:
+def _nodes(header: GgufHeader, cut: int, layers: tuple[Layer, ...], metadata: _Metadata) -> dict[CarriedStream, str]:
     """The node of each stream of a cut at the start or end of the own layers."""
     places = {layer.original: place for place, layer in enumerate(layers) if layer.role is not Role.LEAD_IN}
     own = [place for place, layer in enumerate(layers) if layer.role is Role.OWN]
     is_start = cut == layers[own[0]].original
-    nodes: dict[Stream, str] = {}
+    nodes: dict[CarriedStream, str] = {}
     for stream in (all_streams := cuts.streams(header, cut)):
         place = places.get(stream.layer)
         if header.get("attn_res.block_size"):
@@ -334,15 +342,22 @@ def _renumber_sources(metadata: _Metadata, header: GgufHeader, layers: tuple[Lay
         metadata.drop(cuts.CANDIDATE_SOURCE)
 
 
+def _ngram_places(header: GgufHeader, layers: tuple[Layer, ...]) -> dict[int, int]:
+    """The place of each layer that has n-gram embeddings in the slice. DeepSeek's placeholders in front have none."""
+    roles = (Role.OWN, Role.TRAILER) if header.architecture == "deepseek41" else tuple(Role)
+    tables = header.get(NGRAM_LAYERS, ())
+    return {each.original: place for place, each in enumerate(layers) if each.role in roles and each.original in tables}
+
+
 def _renumber_ngram_layers(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]) -> None:
     tables: list[int] = header.get(NGRAM_LAYERS)
-    places = {layer.original: place for place, layer in enumerate(layers) if layer.role in (Role.OWN, Role.TRAILER)}
+    places = _ngram_places(header, layers)
     kept = [number for number, each in enumerate(tables) if each in places]
     metadata.put(NGRAM_LAYERS, [places[tables[number]] for number in kept])
     for key in _BY_NGRAM_LAYER:
         size = len(values := header.get(key)) // len(tables)
         metadata.put(key, [value for number in kept for value in values[number * size : (number + 1) * size]])
-    if tables[0] not in places:  # the rows come from an earlier stage
+    if Layer(tables[0], Role.OWN) not in layers:  # the table is in another stage
         heads = len(metadata.get("ple.head_offsets"))
         metadata.put("ple.head_offsets", [0] * heads)
         metadata.put("ple.head_vocab_sizes", [_STUB_TABLE_ROWS] * heads)
@@ -353,11 +368,11 @@ def _renumber_ngram_layers(metadata: _Metadata, header: GgufHeader, layers: tupl
 
 def _outer_tensors(
     header: GgufHeader, start: int, end: int, *, has_vocabulary: bool
-) -> list[tuple[GgufTensor, Content]]:
+) -> list[tuple[GgufTensor, TensorContent]]:
     """Those outside the layers. llama.cpp refuses a model that lacks one, or has one too many."""
     is_first, is_last = start == 0, end == layer_count(header)
     is_read = {EVERY: True, FIRST: is_first, LAST: is_last, ENDS: is_first or is_last}
-    tensors: list[tuple[GgufTensor, Content]] = []
+    tensors: list[tuple[GgufTensor, TensorContent]] = []
     for name, tensor in header.tensors.items():
         if LAYER_TENSOR.fullmatch(name) or (
             name == "rope_freqs.weight" and not _reads_rope_factors(header, start, end)
@@ -365,18 +380,18 @@ def _outer_tensors(
             continue
         if (use := tensor_use(header, name)) not in is_read:  # the n-gram table
             if start <= use < end:
-                tensors.append((tensor, Content.STORED))
-            elif name == NGRAM_TABLE and any(start <= each < end for each in header.get(NGRAM_LAYERS)):
-                tensors.append((replace(tensor, shape=(_STUB_TABLE_ROWS, *tensor.shape[1:])), Content.ZEROS))
+                tensors.append((tensor, TensorContent.STORED))
+            elif name == NGRAM_TABLE and _ngram_places(header, stage_layers(header, start, end)):
+                tensors.append((replace(tensor, shape=(_STUB_TABLE_ROWS, *tensor.shape[1:])), TensorContent.ZEROS))
         elif name in _VOCABULARY_SIZED and not has_vocabulary:
-            tensors.append((replace(tensor, shape=(_STUB_VOCABULARY, *tensor.shape[1:])), Content.ZEROS))
-        elif use == ENDS and is_last and header.architecture not in _ALWAYS_TIED:
+            tensors.append((replace(tensor, shape=(_STUB_VOCABULARY, *tensor.shape[1:])), TensorContent.ZEROS))
+        elif use == ENDS and is_last and header.architecture not in ALWAYS_TIED:
             # llama.cpp would load it twice: for the device, and as an embedding that this stage never reads.
-            tensors += [(tensor, Content.ABSENT), (replace(tensor, name=HEAD), Content.STORED)]
+            tensors += [(tensor, TensorContent.ABSENT), (replace(tensor, name=HEAD), TensorContent.STORED)]
         elif is_read[use]:
-            tensors.append((tensor, Content.STORED))
+            tensors.append((tensor, TensorContent.STORED))
         else:
-            tensors.append((tensor, Content.ABSENT if name in _VOCABULARY_SIZED else Content.ZEROS))
+            tensors.append((tensor, TensorContent.ABSENT if name in _VOCABULARY_SIZED else TensorContent.ZEROS))
     return tensors
 
 
@@ -389,7 +404,7 @@ def _reads_rope_factors(header: GgufHeader, start: int, end: int) -> bool:
     )
 
 
-def _layer_tensors(header: GgufHeader, layers: tuple[Layer, ...]) -> list[tuple[GgufTensor, Content]]:
+def _layer_tensors(header: GgufHeader, layers: tuple[Layer, ...]) -> list[tuple[GgufTensor, TensorContent]]:
     by_layer: dict[int, list[tuple[str, GgufTensor]]] = {}
     for name, tensor in header.tensors.items():
         if match := LAYER_TENSOR.fullmatch(name):
@@ -402,14 +417,14 @@ def _layer_tensors(header: GgufHeader, layers: tuple[Layer, ...]) -> list[tuple[
     ]
 
 
-def _content(header: GgufHeader, name: str, role: Role, place: int) -> Content | None:
+def _content(header: GgufHeader, name: str, role: Role, place: int) -> TensorContent | None:
     """That of a layer's tensor. None if the layer does not have it in the slice."""
     if role is Role.OWN or (role is Role.SHADOW and cuts.SHADOWED_TENSORS.match(name)):
-        return Content.STORED
+        return TensorContent.STORED
     is_left_out = (
         (header.architecture == "deepseek41" and name.startswith(("attn_compressor", "indexer")))
         or (name.startswith("engram") and role is not Role.TRAILER)
         or (name.startswith("attn_res_query") and place == 0)
         or name.startswith("loop")
     )
-    return None if is_left_out else Content.ABSENT
+    return None if is_left_out else TensorContent.ABSENT

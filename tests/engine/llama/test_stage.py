@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,10 @@ import pytest
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.units import MIB
 from meshinfer.engine.llama import stage as llama_stage
+from meshinfer.engine.llama.context import Context, ContextSize
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.pipeline.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.planning.llama_memory import LlamaNeeds
+from meshinfer.planning.llama_memory import ARITHMETIC, LlamaNeeds
 from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
@@ -70,7 +73,7 @@ def test_more_conversations_than_sequence_ids_stay_cached(model: Model, monkeypa
 @quick_for("dense")
 def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
-    monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 20_000)
+    monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 20_000)  # pyright: ignore[reportUnknownLambdaType]
     pipeline, prompts = Pipeline(model, (2,), snapshots=1), [prompt_of(seed, 36) for seed in range(6)]
     for number, prompt in enumerate(prompts, 1):
         pipeline.run(wanted(number, prompt, 2, GREEDY))
@@ -132,6 +135,50 @@ def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model
     assert sizes[0] > sizes[1] > sizes[2]
 
 
+@pytest.mark.parametrize(
+    ("recipe", "keys", "used"),
+    [
+        ("grok", {}, "f16"),
+        ("gemma4", {}, "q8"),
+        ("llama", {"attention.key_length": 48, "attention.value_length": 48}, "f16"),
+    ],
+)
+def test_a_model_that_does_not_suit_8_bits_is_served(recipe: str, keys: dict[str, int], used: str, tmp_path: Path):
+    model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path, layers=6, keys=keys))
+    card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
+    assert LlamaNeeds(card, 128, 4, 8, "q8").kv_format == used
+    pipeline = Pipeline(model, (2,))
+    pipeline.rebind(kv_cache="q8")
+    assert pipeline.run(wanted(1, PROMPT, 1, GREEDY)) == [model.greedy(PROMPT, 1)]
+
+
+@pytest.mark.parametrize(("recipe", "start"), [("llama", 0), ("gemma2", 2)])
+def test_a_second_copy_of_a_tied_embedding_is_planned(recipe: str, start: int, tmp_path: Path):
+    """CPUs repack a head in Q4_0. Gemma 2 has no head of its own, so its last stage loads the embedding too."""
+    write_gguf_model(recipe, tmp_path, layers=4, tied=True, weight_type="Q4_0")
+    card, _ = llama_subject(recipe).make().describe(tmp_path, ModelId("tiny/model"))
+    needs, embedding = LlamaNeeds(card, 128, 4, 8, "f16"), card.embedding.resident(ARITHMETIC)
+    with closing(load_range(tmp_path, start, 4)) as layers:
+        assert needs.on_cpu(start, 4, NO_OFFLOAD).weights == layers.weight_bytes + embedding
+    assert needs.in_ram_anyway(start, 4).weights == embedding
+
+
+@pytest.mark.parametrize(
+    ("ngram_layer", "start", "end"), [(1, 2, 8), pytest.param(5, 0, 4, marks=pytest.mark.slow)], ids=["after", "before"]
+)
+def test_a_stage_of_qwen4exp_without_the_ngram_layer_loads_what_it_saves(
+    ngram_layer: int, start: int, end: int, tmp_path: Path
+):
+    write_gguf_model("qwen4exp", tmp_path, layers=8, keys={"ple.layers": [ngram_layer]})
+    size, tokens = ContextSize(256, 2, 64, 2, "f32"), np.array([PROMPT], np.int32)
+    with closing(load_range(tmp_path, start, end)) as layers, closing(Context(layers, size)) as context:
+        hidden = np.random.default_rng(0).standard_normal((1, 40, layers.input_width), np.float32) if start else None
+        context.run([0], [0], tokens, hidden, "none")
+        assert context.load(1, context.save(0))
+        kept, loaded = (context.run([seq_id], [40], tokens, hidden, "last") for seq_id in (0, 1))
+    np.testing.assert_allclose(loaded, kept, atol=1e-4)
+
+
 def conversations(seed: int) -> list[list[OpenSession]]:
     """Rounds of sessions whose prompts continue, repeat or edit earlier ones."""
     chance, prompts, rounds = random.Random(seed), [prompt_of(seed, 50)], list[list[OpenSession]]()
@@ -161,7 +208,7 @@ def converse(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch, **options
 def test_conversations_in_a_small_pool_get_the_right_tokens(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", seed % 2)
     if seed % 3 == 0:
-        monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 0)
+        monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 0)  # pyright: ignore[reportUnknownLambdaType]
     converse(model, seed, monkeypatch, cuts=(2,))
 
 
