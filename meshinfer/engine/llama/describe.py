@@ -18,12 +18,12 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.llama import cuts
 from meshinfer.engine.llama.layer_shapes import (
-    LayerShape,
+    LayerCaches,
     has_cache_per_sequence,
     layer_shapes,
     number,
 )
-from meshinfer.engine.llama.slices import Role, stage_layers
+from meshinfer.engine.llama.slices import LayerRole, stage_layers
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, kind_of, read_model_header, stored_gguf
@@ -88,7 +88,7 @@ def _placeholders(header: GgufHeader, points: Sequence[int]) -> tuple[tuple[int,
     for start, end in combinations((0, *points, count), 2):
         if end - start < count:
             layers = stage_layers(header, start, end)
-            further = Counter(layer.original for layer in layers if layer.role is not Role.OWN)
+            further = Counter(layer.original for layer in layers if layer.role is not LayerRole.OWN)
             most[start] = max(most[start], further, key=Counter[int].total)
     return tuple(tuple(sorted(each.elements())) for each in most) if any(most) else ()
 
@@ -160,7 +160,7 @@ def _check_complete(header: GgufHeader, model_id: ModelId) -> None:
         )
 
 
-def _layer(header: GgufHeader, index: int, shape: LayerShape, tensors: Sequence[GgufTensor]) -> LayerCard:
+def _layer(header: GgufHeader, index: int, shape: LayerCaches, tensors: Sequence[GgufTensor]) -> LayerCard:
     of_experts = [tensor for tensor in tensors if _EXPERTS.match(tensor.name)]
     experts = number(header, "expert_count") if of_experts else 0
     chosen = min(number(header, "expert_used_count", index) or experts, experts)

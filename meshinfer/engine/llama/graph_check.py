@@ -26,7 +26,7 @@ from meshinfer.engine.llama.ggml import TENSOR_STRIDE, GgmlTensor
 from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook, embedding_lookup
 from meshinfer.engine.llama.library import failure, lc, logged_lines
 from meshinfer.engine.llama.slice_file import load_slice
-from meshinfer.engine.llama.slices import Role, Slice, TensorContent, slice_of
+from meshinfer.engine.llama.slices import LayerRole, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader
 from meshinfer.topology.placement import NO_OFFLOAD
 
@@ -84,7 +84,9 @@ class _Recording:
             return b"", -1
         name = EMBEDDING.encode() if self[address].name == HEAD.encode() else self[address].name  # as if they were tied
         layers, match = self._layers.layers, _LAYER_NUMBER.search(name)
-        is_known = match and int(match[0]) < len(layers) and layers[int(match[0])].role in (Role.OWN, Role.SHADOW)
+        is_known = (
+            match and int(match[0]) < len(layers) and layers[int(match[0])].role in (LayerRole.OWN, LayerRole.SHADOW)
+        )
         return _LAYER_NUMBER.sub(b"", name), layers[int(match[0])].original if match and is_known else -1
 
     def anchors(self, layers: range) -> dict[tuple[bytes, int], list[int]]:

@@ -1,6 +1,6 @@
 """Loads layers `[start, end)` of a stored GGUF model into llama.cpp, and runs batches through them.
 
-A whole model is loaded from its file, and its graphs stay as they are. Any other range is a slice (`engine.llama.slices`), which
+The graphs of a whole model stay as they are. Any other range is a slice (`engine.llama.slices`), which
 is read from the stored files (`engine.llama.slice_file`) and connected to its neighbours (`engine.llama.graph_cut`).
 """
 

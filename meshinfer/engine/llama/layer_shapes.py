@@ -34,7 +34,7 @@ _CELL_BLOCK, _CHUNK_TOKENS = 256, 512
 
 
 @dataclass(frozen=True, slots=True)
-class LayerShape:
+class LayerCaches:
     """The caches of one layer, in elements."""
 
     kv_per_token: int = 0
@@ -54,7 +54,7 @@ class LayerShape:
     """How often a token runs through the layer. The sizes above are those of one pass."""
 
 
-def layer_shapes(header: GgufHeader, layers: int) -> list[LayerShape]:
+def layer_shapes(header: GgufHeader, layers: int) -> list[LayerCaches]:
     """The shapes of the first `layers` layers. Raises CorruptModel if a key has the wrong type."""
     tensors: list[set[str]] = [set() for _ in range(layers)]
     for match in filter(None, map(cuts.LAYER_TENSOR.fullmatch, header.shapes)):
@@ -62,7 +62,7 @@ def layer_shapes(header: GgufHeader, layers: int) -> list[LayerShape]:
             tensors[int(match[1])].add(match[2].partition(".")[0])
     if header.architecture in _COMPRESSED:
         return [_compressed(header, layer) for layer in range(layers)]
-    shapes: list[LayerShape] = []
+    shapes: list[LayerCaches] = []
     for layer, own in enumerate(tensors):
         shape = _recurrent(header, layer, own, layers)
         if not shape.state or header.architecture in ("falcon-h1", "inkling2", "inkling2_loop", "zaya1"):
@@ -109,7 +109,7 @@ def _passes(header: GgufHeader, layer: int) -> int:
 # --- attention ------------------------------------------------------------------------------------
 
 
-def _with_attention(shape: LayerShape, header: GgufHeader, layer: int, layers: int) -> LayerShape:
+def _with_attention(shape: LayerCaches, header: GgufHeader, layer: int, layers: int) -> LayerCaches:
     heads = number(header, "attention.head_count", layer)
     kv_heads = number(header, "attention.head_count_kv", layer, heads)
     if header.architecture.startswith("nemotron_h") and number(header, "feed_forward_length", layer):
@@ -169,11 +169,11 @@ def _indexer_elements(header: GgufHeader, layer: int) -> int:
     return _INDEXER_ROWS.get(name, 0) * key if not has_indexer or has_indexer[layer] else 0
 
 
-def _compressed(header: GgufHeader, layer: int) -> LayerShape:
+def _compressed(header: GgufHeader, layer: int) -> LayerCaches:
     """DeepSeek-V4 has a window in every layer, and in most a cache of compressed tokens. The window counts as a state."""
     key, indexer = number(header, "attention.key_length"), number(header, "attention.indexer.key_length")
     ratio, heads = number(header, "attention.compress_ratios", layer), number(header, "attention.head_count", layer)
-    window = LayerShape(state=key * _compressed_window_cells(header), recurrence="none")
+    window = LayerCaches(state=key * _compressed_window_cells(header), recurrence="none")
     if not ratio:
         return window
     if header.architecture == "deepseek41":
@@ -201,13 +201,13 @@ def _compressed_window_cells(header: GgufHeader) -> int:
 # --- recurrent states -----------------------------------------------------------------------------
 
 
-def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -> LayerShape:
+def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -> LayerCaches:
     """The state of a layer with these tensors; an empty shape if it has none."""
     name, width = header.architecture, number(header, "embedding_length")
     heads, history = number(header, "attention.head_count"), max(0, number(header, "ssm.conv_kernel") - 1)
     if size := number(header, "wkv.head_size"):
         state = (number(header, "token_shift_count", default=2) + size) * width
-        return LayerShape(state=state, recurrence="scan", state_heads=width // size)
+        return LayerCaches(state=state, recurrence="scan", state_heads=width // size)
     if name.startswith("inkling2"):
         kv = max(number(header, "attention.head_count_kv", each, heads) for each in range(layers))
         channels = 2 * (kv * _head_size(header, "attention.key_length", False) + width)
@@ -220,11 +220,11 @@ def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -
         return replace(shape, state=shape.state + kv * size // 2)
     if name == "minimax-01" and "attn_norm_2" in tensors:
         size = _head_size(header, "attention.key_length", False)
-        return LayerShape(state=heads * size**2, recurrence="scan", state_heads=heads)
+        return LayerCaches(state=heads * size**2, recurrence="scan", state_heads=heads)
     if name == "metis16":  # only the first pass has tensors
         tensors = set() if number(header, "attention.head_count_kv", layer) else {"ssm_in"}
     if not any(each.startswith("ssm_") for each in tensors):
-        return LayerShape()
+        return LayerCaches()
     if size := number(header, "kda.head_dim"):
         shape = _convolution(3 * heads * size, history)
         return replace(shape, state=shape.state + heads * size**2, recurrence="delta", state_heads=heads)
@@ -239,5 +239,5 @@ def _recurrent(header: GgufHeader, layer: int, tensors: set[str], layers: int) -
     return replace(shape, state=state, recurrence=kind, state_heads=state_heads)
 
 
-def _convolution(channels: int, history: int) -> LayerShape:
-    return LayerShape(state=channels * max(0, history), recurrence="conv", convolution_channels=channels)
+def _convolution(channels: int, history: int) -> LayerCaches:
+    return LayerCaches(state=channels * max(0, history), recurrence="conv", convolution_channels=channels)

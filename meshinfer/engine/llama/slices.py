@@ -72,7 +72,7 @@ class TensorContent(Enum):
     """A stub of any size, which takes no memory."""
 
 
-class Role(Enum):
+class LayerRole(Enum):
     OWN = auto()
     LEAD_IN = auto()
     SHADOW = auto()
@@ -84,7 +84,7 @@ class Layer(NamedTuple):
 
     original: int
     """The model's layer whose shape it has."""
-    role: Role
+    role: LayerRole
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,11 +122,11 @@ class Slice:
     @property
     def lead_in(self) -> int:
         """The number of layers before the own ones."""
-        return self.layers.index(Layer(self.start, Role.OWN))
+        return self.layers.index(Layer(self.start, LayerRole.OWN))
 
     @property
     def has_trailer(self) -> bool:
-        return self.layers[-1].role is Role.TRAILER
+        return self.layers[-1].role is LayerRole.TRAILER
 
     @property
     def sources(self) -> tuple[GgufTensor, ...]:
@@ -161,7 +161,7 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
     has_vocabulary = is_last or header.architecture in _READING_TOKEN_IDS
     metadata = _Metadata(header, header.shapes[EMBEDDING][0] if has_vocabulary else _STUB_VOCABULARY)
     if is_first and is_last:
-        layers = tuple(Layer(each, Role.OWN) for each in range(count))
+        layers = tuple(Layer(each, LayerRole.OWN) for each in range(count))
         tensors = tuple((tensor, TensorContent.STORED) for tensor in header.tensors.values())
         further = header.get("block_count") * header.get("num_loops", 1) - count + _loop_layers(metadata)
         return Slice(start, end, layers, metadata.values, tensors, {}, {}, has_vocabulary, further)
@@ -177,7 +177,7 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
         {} if is_first else _nodes(header, start, layers, metadata),
         {} if is_last else _nodes(header, end, layers, metadata),
         has_vocabulary,
-        sum(layer.role is Role.TRAILER for layer in layers) + _loop_layers(metadata),
+        sum(layer.role is LayerRole.TRAILER for layer in layers) + _loop_layers(metadata),
         header.tensors[EMBEDDING] if is_first and not has_vocabulary else None,
         _rescaled(header, len(layers)),
     )
@@ -188,27 +188,29 @@ def slice_of(header: GgufHeader, start: int, end: int) -> Slice:
 
 def stage_layers(header: GgufHeader, start: int, end: int) -> tuple[Layer, ...]:
     """The layers of the slice for `[start, end)`. Placeholders have the caches of their originals, or smaller ones."""
-    before = [Layer(each, Role.SHADOW) for each in cuts.shadows(header, start)]
+    before = [Layer(each, LayerRole.SHADOW) for each in cuts.shadows(header, start)]
     after: list[Layer] = []
     windowed = [layer for layer, has_window in enumerate(cuts.windows(header)) if has_window]
     if header.get("attn_res.block_size"):
         # A layer's index tells how many blocks it reads. Layers with a sliding window have the smallest caches.
-        before = [Layer(next(filter(None, windowed), 1), Role.LEAD_IN)] * start
+        before = [Layer(next(filter(None, windowed), 1), LayerRole.LEAD_IN)] * start
     if header.architecture in cuts.WINDOW_PERIODS and windowed and not any(start <= each < end for each in windowed):
         # llama.cpp aborts if a model with a sliding window has no layer with one.
-        before = [Layer(each, Role.LEAD_IN) for each in windowed if each < start][-1:]
-        after = [] if before else [Layer(windowed[0], Role.TRAILER)]
+        before = [Layer(each, LayerRole.LEAD_IN) for each in windowed if each < start][-1:]
+        after = [] if before else [Layer(windowed[0], LayerRole.TRAILER)]
     if header.architecture == "deepseek41":
-        before = before or [Layer(start - 1, Role.LEAD_IN)] * (start > 0)
+        before = before or [Layer(start - 1, LayerRole.LEAD_IN)] * (start > 0)
         if (tables := header.get(NGRAM_LAYERS)) and start <= tables[0] < end:
-            after = [Layer(each, Role.TRAILER) for each in tables if each >= end]
+            after = [Layer(each, LayerRole.TRAILER) for each in tables if each >= end]
     if header.architecture == "qwen4exp" and not all(cuts.recurrences(header)[start:end]):
         # Without an n-gram layer, llama.cpp saves the indexer's cache without its positions.
-        before = [Layer(each, Role.LEAD_IN) for each in header.get(NGRAM_LAYERS, ()) if each < start]
-        after = [Layer(each, Role.TRAILER) for each in header.get(NGRAM_LAYERS, ()) if each >= end]
+        before = [Layer(each, LayerRole.LEAD_IN) for each in header.get(NGRAM_LAYERS, ()) if each < start]
+        after = [Layer(each, LayerRole.TRAILER) for each in header.get(NGRAM_LAYERS, ()) if each >= end]
     while header.architecture in _DEEPSEEK2 and _is_lite(header, len(before + after) + end - start) > _is_lite(header):
-        (before if start else after).append(Layer(start - 1, Role.LEAD_IN) if start else Layer(end, Role.TRAILER))
-    return (*before, *(Layer(each, Role.OWN) for each in range(start, end)), *after)
+        (before if start else after).append(
+            Layer(start - 1, LayerRole.LEAD_IN) if start else Layer(end, LayerRole.TRAILER)
+        )
+    return (*before, *(Layer(each, LayerRole.OWN) for each in range(start, end)), *after)
 
 
 def _is_lite(header: GgufHeader, layers: int = 0) -> bool:
@@ -219,8 +221,8 @@ def _is_lite(header: GgufHeader, layers: int = 0) -> bool:
 
 def _nodes(header: GgufHeader, cut: int, layers: tuple[Layer, ...], metadata: _Metadata) -> dict[CarriedStream, str]:
     """The node of each stream of a cut at the start or end of the own layers."""
-    places = {layer.original: place for place, layer in enumerate(layers) if layer.role is not Role.LEAD_IN}
-    own = [place for place, layer in enumerate(layers) if layer.role is Role.OWN]
+    places = {layer.original: place for place, layer in enumerate(layers) if layer.role is not LayerRole.LEAD_IN}
+    own = [place for place, layer in enumerate(layers) if layer.role is LayerRole.OWN]
     is_start = cut == layers[own[0]].original
     nodes: dict[CarriedStream, str] = {}
     for stream in (all_streams := cuts.streams(header, cut)):
@@ -318,7 +320,7 @@ def _renumber(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]
             metadata.put(key, sum(each < header.get(key) for each in originals))
     if sources := metadata.get("attention.kv_source_map"):
         metadata.put("attention.kv_source_map", [originals.index(each) for each in sources])
-    if header.get("loop.end") and Layer(header.get("loop.start"), Role.OWN) not in layers:
+    if header.get("loop.end") and Layer(header.get("loop.start"), LayerRole.OWN) not in layers:
         metadata.drop("loop.start", "loop.end", "loop.count")
         metadata.rename(header.architecture.removesuffix("_loop"))
     if header.get(cuts.KV_SOURCES):
@@ -329,7 +331,9 @@ def _renumber(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]
 
 def _renumber_sources(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]) -> None:
     """For DeepSeek V4.1. Placeholders other than shadows get no compressed attention."""
-    places = {layer.original: place for place, layer in enumerate(layers) if layer.role in (Role.OWN, Role.SHADOW)}
+    places = {
+        layer.original: place for place, layer in enumerate(layers) if layer.role in (LayerRole.OWN, LayerRole.SHADOW)
+    }
     ratios = metadata.get("attention.compress_ratios")
     metadata.put(
         "attention.compress_ratios", [ratio * (place in places.values()) for place, ratio in enumerate(ratios)]
@@ -344,7 +348,7 @@ def _renumber_sources(metadata: _Metadata, header: GgufHeader, layers: tuple[Lay
 
 def _ngram_places(header: GgufHeader, layers: tuple[Layer, ...]) -> dict[int, int]:
     """The place of each layer that has n-gram embeddings in the slice. DeepSeek's placeholders in front have none."""
-    roles = (Role.OWN, Role.TRAILER) if header.architecture == "deepseek41" else tuple(Role)
+    roles = (LayerRole.OWN, LayerRole.TRAILER) if header.architecture == "deepseek41" else tuple(LayerRole)
     tables = header.get(NGRAM_LAYERS, ())
     return {each.original: place for place, each in enumerate(layers) if each.role in roles and each.original in tables}
 
@@ -357,7 +361,7 @@ def _renumber_ngram_layers(metadata: _Metadata, header: GgufHeader, layers: tupl
     for key in _BY_NGRAM_LAYER:
         size = len(values := header.get(key)) // len(tables)
         metadata.put(key, [value for number in kept for value in values[number * size : (number + 1) * size]])
-    if Layer(tables[0], Role.OWN) not in layers:  # the table is in another stage
+    if Layer(tables[0], LayerRole.OWN) not in layers:  # the table is in another stage
         heads = len(metadata.get("ple.head_offsets"))
         metadata.put("ple.head_offsets", [0] * heads)
         metadata.put("ple.head_vocab_sizes", [_STUB_TABLE_ROWS] * heads)
@@ -417,13 +421,13 @@ def _layer_tensors(header: GgufHeader, layers: tuple[Layer, ...]) -> list[tuple[
     ]
 
 
-def _content(header: GgufHeader, name: str, role: Role, place: int) -> TensorContent | None:
+def _content(header: GgufHeader, name: str, role: LayerRole, place: int) -> TensorContent | None:
     """That of a layer's tensor. None if the layer does not have it in the slice."""
-    if role is Role.OWN or (role is Role.SHADOW and cuts.SHADOWED_TENSORS.match(name)):
+    if role is LayerRole.OWN or (role is LayerRole.SHADOW and cuts.SHADOWED_TENSORS.match(name)):
         return TensorContent.STORED
     is_left_out = (
         (header.architecture == "deepseek41" and name.startswith(("attn_compressor", "indexer")))
-        or (name.startswith("engram") and role is not Role.TRAILER)
+        or (name.startswith("engram") and role is not LayerRole.TRAILER)
         or (name.startswith("attn_res_query") and place == 0)
         or name.startswith("loop")
     )
