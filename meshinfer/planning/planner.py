@@ -234,7 +234,10 @@ def _search(
         return Preview((), (asked, *refusals, *too_small))
     if not pipelines and not with_groups:
         if constraints.layers:
-            why = preview_texts.refusal("layers", preview_texts.layers_cannot_be(topology, card, constraints))
+            why_whole = engine_texts.why_whole(card, engines) if len(problem.bounds) == 2 else ""
+            why = preview_texts.refusal(
+                "layers", preview_texts.layers_cannot_be(topology, card, constraints, why_whole)
+            )
         elif len(problem.bounds) == 2:
             fitting = fitting_context(problem)
             alone = [seat for each in too_small for seat in each.memory]
@@ -334,7 +337,7 @@ def _for_lack_of_memory(in_8_bits: Preview, workload: Workload) -> Preview:
         return replace(in_8_bits, plans=(replace(best, reason=f"{best.reason}; {why}"), *others))
     first, *rest = in_8_bits.refusals
     if any(seat.kv_format == "q8" for seat in first.memory):
-        first = replace(first, explanation=f"{first.explanation} This is with the KV cache in 8 bits.")
+        first = replace(first, explanation=f"{first.explanation} The sizes are counted with the KV cache in 8 bits.")
     return replace(in_8_bits, refusals=(first, *rest))
 
 

@@ -361,12 +361,14 @@ def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
     return f"{card.model_id} cannot be sharded over {', '.join(map(str, degrees))} ranks. Possible numbers: {legal}."
 
 
-def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constraints) -> str:
+def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constraints, why_whole: str) -> str:
     """The operator's numbers of layers are impossible with the model's cut points, the nodes' memory, or each other."""
     wanted = ", ".join(f"{name(topology, node_id)}={count}" for node_id, count in constraints.layers[:NAMED_NODES])
     total = sum(count for _, count in constraints.layers)
     if total > card.layer_count:
         why = f"these are {total}. Set fewer"
+    elif why_whole and all(count < card.layer_count for _, count in constraints.layers):
+        why = f"it runs whole on one node, because {why_whole}. Leave out --layers"
     elif total < card.layer_count and topology.by_id.keys() <= dict(constraints.layers).keys():
         why = f"these are {total}, and no other node can take the rest. Set more"
     else:

@@ -137,6 +137,7 @@ def test_a_model_that_cannot_be_split_runs_whole_and_the_texts_say_why():
     assert "cannot be cut into stages, because its layers share a cache. So one node must hold" in refusal(
         whole(LARGE), MAC, PC
     )
+    assert refusal(whole(SMALL), MAC, PC, layers=(("pc", 1),)).endswith("share a cache. Leave out --layers.")
 
 
 def test_impossible_wishes_get_one_sentence_with_the_remedy():
@@ -248,6 +249,7 @@ def test_the_longest_context_and_losses_count_every_pool():
     placed = PlacedModel(SMALL, best(SMALL, PC, engine="llama").placement)
     (loss,) = losses(mesh(PC, without_extra(MAC)), (placed,))
     assert loss.instances[0].explanation == "no other node has an engine for it"
+    assert loss.instances[0].free_bytes == 0, "memory of a node without the forced engine does not count"
 
 
 def random_machine(rng: Random, name: str) -> NodeCard:
