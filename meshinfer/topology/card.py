@@ -315,6 +315,12 @@ class NodeCard:
     def device(self, device_id: str) -> Device | None:
         return next((each for each in self.devices if each.device_id == device_id), None)
 
+    @property
+    def gpus_in_use(self) -> set[str]:
+        """The GPUs on which its seats of llama.cpp have layers. Cut seats still do, without a promise."""
+        own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
+        return {gpu.device_id for seat in own for gpu in seat.offload.gpus}
+
     def usable_bytes(self, pool: str) -> int:
         """Memory that all runners together may use in a pool. 0 if the node has no such pool."""
         if pool == MAIN_POOL:

@@ -47,6 +47,8 @@ RAM_SECONDS = 20.0
 """Interval for reading the free RAM where it is a further pool."""
 GPU_SECONDS = 300.0
 """Interval for reading the free memory of idle GPUs. Each reading starts a process, and wakes a laptop's GPU."""
+FREED_SECONDS = 10.0
+"""A seat leaves the card before its runner has ended. A reading before that would hide its memory until the next one."""
 
 
 async def ask_devices(only_cpu: bool) -> tuple[FoundDevice, ...]:
@@ -131,6 +133,8 @@ class NodeDevices:
         """For each further pool, its size and what runners could have of it."""
         self._lowered: dict[str, tuple[int, float]] = {}
         """For pools in which an allocation failed: the most to offer, and until when."""
+        self._used_at: dict[str, float] = {}
+        """When each GPU was last seen with a seat."""
         self._gpus_read_at = self._ram_read_at = -math.inf
         self._listed = trio.Event()
 
@@ -182,7 +186,7 @@ class NodeDevices:
             log.warning("%s", warning)
         self._devices = choose_devices(found, await trio.to_thread.run_sync(self._ports.rules)) if found else ()
         self._room = {pool: room for pool, room in self._room.items() if pool in self._pools()}
-        self._note_gpus(found, self._pools())
+        self._note_gpus(found, self._idle_gpus() | (self._pools() - self._room.keys()))
         await self._read_ram()
         engines = self._settings.offered_engines((LLAMA,) if self._devices else ())
         self._ports.announce(engines=engines, devices=self._devices, pools=self._offered())
@@ -203,10 +207,10 @@ class NodeDevices:
         return {device.pool for device in self._devices} - {MAIN_POOL}
 
     def _idle_gpus(self) -> set[str]:
-        """The pools of discrete GPUs that no runner uses. Cut seats still do, without a promise."""
-        card = self._ports.card()
-        own = (seat for each in card.placements for seat in each.seats if seat.node_id == card.node_id)
-        return self._pools() - {RAM_POOL} - {gpu.device_id for seat in own for gpu in seat.offload.gpus}
+        """The pools of discrete GPUs that no runner uses, and whose last runner has had time to end."""
+        now = trio.current_time()
+        self._used_at |= dict.fromkeys(self._ports.card().gpus_in_use, now)
+        return self._pools() - {RAM_POOL} - {pool for pool, at in self._used_at.items() if now < at + FREED_SECONDS}
 
     def _note_gpus(self, found: Sequence[FoundDevice], pools: set[str]) -> None:
         self._gpus_read_at = trio.current_time()

@@ -15,7 +15,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.serving.machine.device_choice import DeviceRules, KnownGpu, choose_devices
-from meshinfer.serving.machine.devices import GPU_SECONDS, DevicePorts, NodeDevices, device_rules
+from meshinfer.serving.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.serving.machine.speed_probe import only_device
 from meshinfer.serving.machine.usable_memory import OUT_OF_MEMORY_SECONDS
 from meshinfer.system import nvidia
@@ -159,8 +159,12 @@ async def test_a_gpu_is_read_again_only_while_it_has_no_seat(autojump_clock: Moc
         machine.found = (replace(RADEON, free_bytes=5 * GIB), CPU)
         await trio.sleep(2 * GPU_SECONDS)
         assert machine.card.usable_bytes("Vulkan0") == 9 * GIB
+        machine.build = "a newer one"
+        await trio.sleep(2 * GPU_SECONDS)
         machine.announce(placements=())
         await trio.sleep(5)
+        assert machine.card.usable_bytes("Vulkan0") == 9 * GIB, "its runner may still be ending"
+        await trio.sleep(FREED_SECONDS)
         assert machine.card.usable_bytes("Vulkan0") == 4.5 * GIB
 
 
