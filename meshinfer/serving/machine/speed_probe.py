@@ -9,6 +9,8 @@ to a runner: each would slow the other down. So it starts only while this node h
 ends it first (`probe_gate`); it is repeated when the node is free again.
 
 MLX has one probe, and each device of llama.cpp has another, with a speed book of its own. They take turns.
+A discrete GPU without a seat is also measured next to idle runners, until one gets a session. Otherwise a model that stays
+loaded on the CPU would keep it unused for ever.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ from meshinfer.system.files import write_atomically
 from meshinfer.system.memory import available_bytes
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, Placement
 from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
@@ -60,6 +62,10 @@ NEWS_SHARE = 0.05
 """Smallest change of a speed that is published; two runs differ by as much."""
 PROBE_BYTES = 300 * MIB
 """A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
+SESSION_LOOK_SECONDS = 0.25
+"""How soon a probe next to idle runners notices a session."""
+GAVE_WAY_SECONDS = 60.0
+"""It then waits this long, so that it does not start between any two turns of a conversation."""
 SHARING_DEVICES = 2
 """So many devices of llama.cpp share the time of one probe. Further ones take as long as each of these."""
 
@@ -93,6 +99,8 @@ class ProbePorts:
     """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
     file_name: str = "speed.json"
     publish_disk: Callable[[float], None] = lambda _bytes_per_second: None
+    must_give_way: Callable[[], bool] | None = None
+    """For a probe that may start next to runners: whether it has to end now."""
 
 
 class SpeedProbe:
@@ -108,6 +116,7 @@ class SpeedProbe:
         self._steps: dict[SeatKey, int] = {}
         """Step count of each live runner at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
+        self._not_before = -math.inf
 
     async def run(self) -> None:
         """Poll, measure and calibrate until cancelled; a running probe process is killed then."""
@@ -130,7 +139,7 @@ class SpeedProbe:
             self._calibrate(book)
             wanted = await ports.wanted()
             due = book.due(wanted, trio.current_time())
-            if due and not ports.at_work():
+            if due and trio.current_time() >= self._not_before and not ports.at_work():
                 await self._probe(book, due)
             await sleep_to_tick(LOOK_SECONDS)
 
@@ -141,14 +150,16 @@ class SpeedProbe:
         memory_bytes = 0 if book.present.memory_tried else ports.memory_to_try()
         question = ProbeQuestion(tuple(due.items()), memory_bytes)
         try:
-            report = await self._probe_gate.probe(partial(self._ask, question))
+            report = await self._probe_gate.probe(partial(self._ask_unless_in_the_way, question))
         except MeshinferError as error:
             again = book.failed(trio.current_time())
             why = str(error).rstrip(".")
             log.warning("this machine's speed could not be measured (%s); trying again in %.0f s", why, again)
             return
         if report is None:
-            log.debug("a probe of %s was cancelled because a runner starts or another probe runs", ", ".join(due))
+            log.debug(
+                "a probe of %s was cancelled because a runner needs the node or another probe runs", ", ".join(due)
+            )
             return
         for kind in book.measured(report, trio.current_time(), due):
             self._calibration.forget(kind)
@@ -159,6 +170,28 @@ class SpeedProbe:
         if report.memory is not None and report.memory.stopped_by == "refused":
             ports.publish_memory(report.memory.usable_bytes)
         self._publish(book)
+
+    async def _ask_unless_in_the_way(self, question: ProbeQuestion) -> SpeedReport | None:
+        if (must_give_way := self._ports.must_give_way) is None:
+            return await self._ask(question)
+
+        async def give_way(scope: trio.CancelScope) -> None:
+            while not must_give_way():
+                await sleep_to_tick(SESSION_LOOK_SECONDS)
+            self._not_before = trio.current_time() + GAVE_WAY_SECONDS
+            scope.cancel()
+
+        outcome: SpeedReport | MeshinferError | None = None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(give_way, nursery.cancel_scope)
+            try:
+                outcome = await self._ask(question)
+            except MeshinferError as error:  # the nursery would wrap it in a group
+                outcome = error
+            nursery.cancel_scope.cancel()
+        if isinstance(outcome, MeshinferError):
+            raise outcome
+        return outcome
 
     async def _ask(self, question: ProbeQuestion) -> SpeedReport:
         report = await self._ports.ask(question)
@@ -368,6 +401,11 @@ def device_probe(
 ) -> SpeedProbe:
     """The probe of one device of llama.cpp, in the given `build`. The CPU's also measures the disk of the model store."""
     card = this_node.own_card
+    has_own_memory = not device.shares_ram and device.pool != MAIN_POOL
+    is_needed = partial(_is_gpu_needed, this_node, seats, device)
+
+    def at_work() -> bool:
+        return (is_needed() or available_bytes() < PROBE_BYTES) if has_own_memory else _is_at_work(this_node, seats)
 
     def publish(speeds: tuple[KindSpeed, ...]) -> None:
         listed = card().devices
@@ -390,7 +428,7 @@ def device_probe(
         ProbePorts(
             home=this_node.settings.home,
             wanted=partial(_wanted, this_node, store, parts, LLAMA_ENGINE),
-            at_work=partial(_is_at_work, this_node, seats),
+            at_work=at_work,
             memory_to_try=lambda: 0,
             publish_speeds=publish,
             publish_memory=lambda _: None,
@@ -401,6 +439,9 @@ def device_probe(
             is_slowed=lambda: device.is_cpu and card().slowdown > 1,
             file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
             publish_disk=publish_disk,
+            # On the CPU, llama.cpp is like MLX with the kernels. A GPU's speed is not bounded by the cores.
+            own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
+            must_give_way=is_needed if has_own_memory else None,
         ),
         seats.runners.probe_gate,
     )
@@ -422,6 +463,16 @@ async def _wanted(
 
 def _is_at_work(this_node: ThisNode, seats: SeatService) -> bool:
     return bool(this_node.own_card().memory_promised_bytes or seats.runners.pids()) or available_bytes() < PROBE_BYTES
+
+
+def _is_gpu_needed(this_node: ThisNode, seats: SeatService, gpu: Device) -> bool:
+    """Whether a seat is on this GPU, or any runner loads or computes."""
+    card = this_node.own_card()
+    return (
+        gpu.device_id in card.gpus_in_use
+        or any(seat.state != "ready" for seat in card.seats)
+        or any(each.sessions for each in seats.runners.heartbeats().values())
+    )
 
 
 def _running(
