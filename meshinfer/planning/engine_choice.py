@@ -1,7 +1,7 @@
 """Chooses between the previews of searches with different engines (`engines.combinations`). Pure.
 
 MLX alone is the default. Another preview replaces it if MLX has no plan, or if measurements show a clear gain. So noise changes
-no engine, and neither does a node whose probe has not run yet.
+no engine, and neither does a node whose probe has not run yet, unless it has a discrete GPU that MLX cannot use.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 from meshinfer.planning import engine_texts
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engines import BOTH, free_for
-from meshinfer.planning.measured import has_device_speeds, has_speeds
+from meshinfer.planning.measured import gpus_beside_cpu, has_device_speeds, has_speeds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pipelines import MAX_PLANS
 from meshinfer.planning.plan import Plan, Preview
@@ -58,7 +58,12 @@ def is_clearly_better(topology: Topology, other: Plan, default: Plan) -> bool:
     assert other.prediction is not None
     if other.prediction.objective == "fit" and len(other.memory) != len(default.memory):
         return len(other.memory) < len(default.memory)
-    return worth_moving(default.objective_seconds, other.objective_seconds) and _are_measured(topology, other, default)
+    is_known = _are_measured(topology, other, default) or any(
+        gpu.device_id in gpus_beside_cpu(topology.by_id[seat.node_id])
+        for seat in other.placement.seats
+        for gpu in seat.offload.gpus
+    )
+    return is_known and worth_moving(default.objective_seconds, other.objective_seconds)
 
 
 def _are_measured(topology: Topology, *plans: Plan) -> bool:

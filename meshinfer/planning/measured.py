@@ -99,6 +99,11 @@ def has_device_speeds(node: NodeCard, device: Device) -> bool:
     return bool(checks) and all(checks)
 
 
+def gpus_beside_cpu(node: NodeCard) -> set[str]:
+    """The discrete GPUs of a node whose MLX has only the CPU. They are chosen before they are measured."""
+    return {each.device_id for each in node.devices if node.is_cpu and not each.shares_ram}
+
+
 def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
     """`node_rates` for a device of llama.cpp. Other programs slow down only the CPU."""
     device = node.device(device_id)
@@ -108,7 +113,8 @@ def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
         measured = {each.kind: each.speed for each in device.speeds}
         return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), measured, card)
     if device_id == CPU_DEVICE:
-        return replace(node_rates(with_kernels, card), assumed="speed with llama.cpp not measured yet")
+        like_mlx = node if node.is_cpu and node.keeps_weights else with_kernels  # the same cores, if those are measured
+        return replace(node_rates(like_mlx, card), assumed="speed with llama.cpp not measured yet")
     cpu = device_rates(node, CPU_DEVICE, card)
     layers, head = (speed.slower(1 / UNMEASURED_GPU_GAIN) for speed in (cpu.layers, cpu.head))
     return NodeRates(layers, head, f"speed of {device_id} not measured yet")

@@ -1,7 +1,7 @@
 """Chooses the engine and the devices of a seat on a node that has llama.cpp, and presents the node to the searches. Pure.
 
 For a range of blocks, the choice is exact: the fastest offload that fits (`offloads`), or MLX unless that offload is clearly
-faster by measurements of both.
+faster by measurements of both, or has a discrete GPU where MLX has only the CPU.
 
 The searches need hosts whose cost is a sum over blocks. But a block costs more once the GPU is full, and more again once the RAM
 is. So the node becomes several hosts, its *levels*: each holds more blocks than the one before, and has their mean cost.
@@ -25,7 +25,7 @@ from math import sqrt
 
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.llama_memory import ARITHMETIC, LlamaNeeds, llama_devices
-from meshinfer.planning.measured import device_rates, has_device_speeds, has_speeds
+from meshinfer.planning.measured import device_rates, gpus_beside_cpu, has_device_speeds, has_speeds
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.offloads import Offloads
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, with_layer_count
@@ -115,9 +115,9 @@ class NodeEngines:
         if self._mlx is None or not self._mlx.allows(start, end):
             return llama
         cost = self._mlx.cost(start, end)
-        if llama and worth_moving(cost, llama.cost) and has_speeds(self._node):
+        if llama and worth_moving(cost, llama.cost):
             used = {run.device_id for run in layer_runs(first, last, llama.offload)}
-            if used <= self._measured:
+            if (has_speeds(self._node) and used <= self._measured) or used & gpus_beside_cpu(self._node):
                 return llama
         return SeatChoice(DEFAULT_ENGINE, NO_OFFLOAD, cost, self._mlx.chunk_cost(start, end), self._mlx)
 

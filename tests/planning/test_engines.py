@@ -104,9 +104,17 @@ def test_mlx_stays_unless_measurements_of_both_engines_differ_clearly():
         ("mlx",),
         ("llama",),
     ]
-    unmeasured = tuple(replace(each, speeds=()) for each in PC.devices)
-    for node in (replace(PC, speeds=()), replace(PC, devices=unmeasured)):
+    mac = with_metal(1.4)
+    unmeasured = tuple(replace(each, speeds=()) for each in mac.devices)
+    for node in (replace(mac, speeds=()), replace(mac, devices=unmeasured)):
         assert best(SMALL, node).placement.engines == ("mlx",)
+
+
+@pytest.mark.parametrize("speeds", [(), PC.speeds], ids=["nothing measured", "MLX measured"])
+@pytest.mark.parametrize(("is_integrated", "engine"), [(False, "llama"), (True, "mlx")])
+def test_a_discrete_gpu_beside_mlx_on_the_cpu_is_used_before_it_is_measured(speeds, is_integrated: bool, engine: str):
+    devices = tuple(replace(each, speeds=(), shares_ram=each.shares_ram or is_integrated) for each in PC.devices)
+    assert best(SMALL, replace(PC, speeds=speeds, devices=devices)).placement.engines == (engine,)
 
 
 def test_a_running_placement_keeps_its_engine_within_the_noise():
