@@ -262,7 +262,7 @@ def with_checksums(
     Raises:
         CorruptModel: it is not as long as its pieces.
     """
-    checksums, buffer = _each_checksum(file), piece_buffer()
+    checksums, buffer = _each_checksum(file) or [UNKNOWN] * len(file.lengths), piece_buffer()
     path = directory / file.name
     for number, (offset, length, tensor) in enumerate(tensors_of_pieces(file.lengths, file.divided or ())):
         if window[0] <= offset < window[1]:

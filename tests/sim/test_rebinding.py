@@ -112,10 +112,10 @@ async def test_seat_loaded_ahead_again_is_not_affected_by_the_end_of_the_last_on
     """Both seats have epoch 0, so their keys are equal, and the first process is slow to start or to stop."""
     take, stop = SpareRunner.take, FakeRunner.stop
 
-    async def take_slowly(self: SpareRunner) -> Runner:
+    async def take_slowly(self: SpareRunner, engine: str) -> Runner:
         with trio.CancelScope(shield=slow == "start"):  # starting a process cannot be cancelled
             await trio.sleep(1.0 if slow == "start" else 0.0)
-            return await take(self)
+            return await take(self, engine)
 
     async def stop_slowly(self: FakeRunner, *, at_once: bool = False) -> None:
         if slow == "stop" and not self.dead:

@@ -14,7 +14,6 @@ from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, hom
 from meshinfer.cli.terminal import Table, out, print_json
 from meshinfer.models.formats.extras import LLAMA, LLAMA_VERSION
 from meshinfer.system.llama_builds import LlamaBackend
-from meshinfer.topology.placement import DEFAULT_ENGINE
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -25,6 +24,7 @@ app = App(help="List the engines, and install llama.cpp as a second one.", no_ar
 def list_engines(as_json: JsonOption = False) -> None:
     """List the engines, and whether this machine has them."""
     from meshinfer.cli.engine.install import installed_backend
+    from meshinfer.topology.placement import DEFAULT_ENGINE
 
     backend = installed_backend()
     mlx = next((each.version for each in metadata.distributions(name="mlx")), "")

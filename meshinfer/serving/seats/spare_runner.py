@@ -87,7 +87,6 @@ class SpareRunner:
                 log.warning("cannot start a spare runner: %s", error)
                 return
             self._spare, self._prepared = started, self._engine
-            with contextlib.suppress(
-                trio.BrokenResourceError, trio.ClosedResourceError
-            ):  # the next check finds it dead
+            # If it has ended, the next check finds it dead.
+            with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 await started.send(PrepareEngine(self._prepared))
