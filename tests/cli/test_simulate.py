@@ -18,7 +18,7 @@ def simulate(*arguments: str) -> Any:
 
 
 def test_answers_under_churn_are_correct_and_repeatable() -> None:
-    one, two = (simulate("--agents", "5", "--churn", "10") for _ in range(2))
+    one, two = (simulate("--agents", "6", "--churn", "20") for _ in range(2))
     assert one == two
     assert one["deaths"] > 0
     assert one["answers"] > 0
