@@ -17,7 +17,6 @@ from meshinfer.cli.load import cache_tokens
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
-from meshinfer.topology.devices import CPU_DEVICE
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
@@ -74,6 +73,8 @@ def mesh(
 
 
 def nodes_table(nodes: dict[str, Any], instances: list[Any], here: str = "", *, verbose: bool = False) -> Table:
+    from meshinfer.topology.devices import CPU_DEVICE
+
     count = "SEATS" if verbose else "MODELS"
     table = Table("NODE", "ID", "MEMORY FREE", "ACCELERATOR", "LOAD", count, right=("MEMORY FREE", "LOAD", count))
     for node_id, node in nodes.items():
