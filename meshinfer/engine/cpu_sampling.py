@@ -10,7 +10,7 @@ min-p, XTC (`sampling_filters`) and a random choice, or the likeliest token if t
 and DRY count prompt and answer, presence and frequency penalties only the answer. Log-probabilities are those after bias
 and penalties and before the temperature.
 If the answer has to match a grammar, only the allowed tokens take part in the choice;
-log-probabilities stay those of all tokens.
+log-probabilities still cover the whole vocabulary.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
-from meshinfer.planning.cost import DeviceRun, StageSpeed
+from meshinfer.planning.cost import DeviceRun
 from meshinfer.planning.llama_memory import ARITHMETIC, llama_kv_format
 from meshinfer.planning.measured import UNMEASURED_DISK, NodeRates, device_rates
 from meshinfer.planning.model_card import ModelCard, with_kv_format
@@ -84,8 +84,3 @@ def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Sea
             for run in runs
         ),
     )
-
-
-def stage_speed(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageSpeed:
-    """A seat of llama.cpp, as the cost model sees it."""
-    return llama_stage(node, card, placement, seat).speed

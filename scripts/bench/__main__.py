@@ -21,7 +21,8 @@ from pathlib import Path
 
 import psutil
 
-from scripts.bench.assets import LLAMA_CPP, ROOT
+from meshinfer.models.formats.extras import LLAMA_VERSION
+from scripts.bench.assets import ROOT
 from scripts.bench.tables import note
 
 PAGE = ROOT / "docs" / "performance.md"
@@ -116,7 +117,7 @@ def describe_run(*, is_quick: bool) -> str:
         f"Measured on {datetime.now(UTC):%Y-%m-%d}{' with `--quick`' if is_quick else ''} at commit {commit}: "
         f"{psutil.cpu_count()} cores of {processor()}, {psutil.virtual_memory().total / 2**30:.0f} GiB, "
         f"load {os.getloadavg()[0]:.1f} at the start.\n{platform.system()}, Python {platform.python_version()}, {versions}, "
-        f"llama.cpp of llama-cpp-python {LLAMA_CPP}."
+        f"llama.cpp of llama-cpp-python {LLAMA_VERSION}."
     )
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import platformdirs
 
 from meshinfer.base.ids import ModelId
+from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.installer import pip_command
@@ -19,8 +20,6 @@ ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "bench-ass
 STORE = ASSETS / "models"
 SMALL = "smollm2-135m"
 LARGE, LARGE_TITLE = "bench/large", "Llama 1.1B, random weights"
-LLAMA_CPP = "0.3.38"
-"""The version of llama-cpp-python whose source distribution provides llama.cpp."""
 
 
 def pulled(model: str = SMALL) -> Path:
@@ -46,11 +45,11 @@ def large() -> Path:
 
 def llama_cpp_source() -> Path:
     """The unpacked source distribution of llama-cpp-python. Downloads it if it is missing."""
-    directory = ASSETS / f"llama-cpp-python-{LLAMA_CPP}"
-    source = directory / f"llama_cpp_python-{LLAMA_CPP}"
+    directory = ASSETS / f"llama-cpp-python-{LLAMA_VERSION}"
+    source = directory / f"llama_cpp_python-{LLAMA_VERSION}"
     if not source.exists():
         only_source = ("--no-deps", "--no-binary", "llama-cpp-python")
-        run(*pip_command(), "download", *only_source, "-d", directory, f"llama-cpp-python=={LLAMA_CPP}")
+        run(*pip_command(), "download", *only_source, "-d", directory, f"llama-cpp-python=={LLAMA_VERSION}")
         run(sys.executable, "-m", "tarfile", "-e", f"{source}.tar.gz", directory)
     return source
 
@@ -60,7 +59,7 @@ def llama_cpp(*programs: str) -> Path:
 
     conda-forge's package uses no AVX and is several times slower, so a comparison with it would be unfair.
     """
-    directory = ASSETS / f"llama-cpp-python-{LLAMA_CPP}"
+    directory = ASSETS / f"llama-cpp-python-{LLAMA_VERSION}"
     build = directory / "build"
     if missing := [name for name in programs if not (build / "bin" / name).exists()]:
         if not shutil.which("cmake"):

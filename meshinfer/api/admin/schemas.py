@@ -12,7 +12,7 @@ from meshinfer.topology.placement import Placement
 
 
 class SeatAnswer(TypedDict):
-    """The layers `[start, end)` on one node. Only those of a live node have more than a state. `runs_on` names its engine and devices."""
+    """The layers `[start, end)` on one node. Only a live node's seat has more than a state. `runs_on` names its engine and devices."""
 
     seat_index: int
     node_id: str

@@ -53,9 +53,9 @@ def install_llama(backend: LlamaBackend | None = None, *, index: str = "", compi
     if builds:
         install_requirements()
     found = _first_working(builds, "" if compiles else index or wheels.INDEX, is_chosen=backend is not None)
-    if found is None and present is not None and present in backends:
-        return present
     if found is None:
+        if present is not None and present in backends:
+            return present
         raise MeshinferError("llama.cpp could not be installed, for the reasons above", do=_remedy(backends[-1]))
     installed = install_wheel(found)
     if installed is LlamaBackend.CPU and backend is None and machine.has_gpu:
@@ -137,9 +137,8 @@ def _compiled(backend: LlamaBackend) -> Path:
             steps.tell(f"compiling llama.cpp for {backend}: {100 * done // max(total, 1) // step * step} %")
 
         if not missing_tool(backend):
-            steps.tell(
-                f"compiling llama.cpp for {backend}, once; it takes {'about five minutes' if backend is LlamaBackend.CPU else 'ten minutes or more'} …"
-            )
+            duration = "about five minutes" if backend is LlamaBackend.CPU else "ten minutes or more"
+            steps.tell(f"compiling llama.cpp for {backend}, once; it takes {duration} …")
         return wheels.build_wheel(backend, report)
 
 

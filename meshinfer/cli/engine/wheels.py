@@ -5,7 +5,6 @@ Wheels stay in the cache directory, so another environment on this machine neith
 
 from __future__ import annotations
 
-import hashlib
 import os
 import platform
 import re
@@ -26,8 +25,11 @@ from packaging.tags import sys_tags
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
+from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import GIB
+from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.http_download import download, one_line, open_client
 from meshinfer.system.cpu import cpu_flags, usable_cores
 from meshinfer.system.files import cache_directory
@@ -125,8 +127,7 @@ def _download(page_url: str, directory: Path, report: OnProgress) -> Path:
         size = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
         half = directory / f"{name}.part"
         download(client, url, half, None, lambda done: report(done, size))
-    with half.open("rb") as file:
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    digest = sha256_of(half, ProgressObserver())
     if (fragment.startswith("sha256=") and fragment != f"sha256={digest}") or not zipfile.is_zipfile(half):
         half.unlink()
         raise MeshinferError(f"{name} was damaged in the download")
@@ -217,7 +218,7 @@ def _first_error(log: Path) -> str:
 
 
 def _short_digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:8]
+    return digest_hex(text.encode(), length_bytes=4)
 
 
 # --- the trial ------------------------------------------------------------------------------------

@@ -102,7 +102,7 @@ class GraphHook:
         data[0].logits = None
         try:
             self._on_graph(Graph(context, graph, logits))
-        except Exception as error:  # noqa: BLE001 - it cannot pass through C
+        except Exception as error:  # noqa: BLE001 - an exception cannot cross a C callback
             self._error = self._error or error
 
 

@@ -178,7 +178,7 @@ def load_range(
 
 
 def _with_lead_in(offload: Offload, layers: Slice) -> Offload:
-    """The same for all layers of the slice. Those of the lead-in go with the first own one."""
+    """`offload` for the whole slice: its lead-in layers are placed like the seat's first layer."""
     more, gpus = layers.lead_in, offload.gpus
     if offload.gpu_layers == layers.end - layers.start:
         gpus = (replace(gpus[0], layers=gpus[0].layers + more), *gpus[1:])
@@ -192,7 +192,7 @@ def _load_file(file: Path, parameters: Any, report: Callable[[float], None]) -> 
     def goes_on(part: float, _user_data: object) -> bool:
         try:
             report(part)
-        except BaseException as error:  # noqa: BLE001 - it cannot pass through C
+        except BaseException as error:  # noqa: BLE001 - an exception cannot cross a C callback
             errors.append(error)
         return not errors
 

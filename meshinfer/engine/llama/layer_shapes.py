@@ -51,7 +51,7 @@ class LayerCaches:
     convolution_channels: int = 0
     state_heads: int = 0
     passes: int = 1
-    """How often a token runs through the layer. The sizes above are those of one pass."""
+    """How often a token runs through the layer. The sizes above count one pass."""
 
 
 def layer_shapes(header: GgufHeader, layers: int) -> list[LayerCaches]:

@@ -38,7 +38,7 @@ class RandomModel:
     layers: int
     keys: Mapping[str, int | list[int]]
     matrices: Tensors
-    """Those of each layer, without `blk.N.` and `.weight`."""
+    """Each layer's matrices, named without `blk.N.` and `.weight`."""
     vectors: Tensors = field(default_factory=dict[str, tuple[int, ...]])
     """Each layer's other tensors, in float32."""
     type: int = Q8_0

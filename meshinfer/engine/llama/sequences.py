@@ -101,7 +101,7 @@ class SequenceTable:
         self._pinned: KvSequence | None = None
 
     def run(self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, logits: Logits) -> Array:
-        """Run the layers on one row for each cache. The arguments and results are those of `RangeContext.run`."""
+        """Run the layers on one row for each cache, as `RangeContext.run` does."""
         self.prepare(caches, tokens.size)
         seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
         results = self.context.run(seq_ids, [cache.length for cache in caches], tokens, hidden, logits=logits)

@@ -1,8 +1,8 @@
 """Loads a seat: builds the whole model with lazy parameters, then reads only those that its layers need.
 
 1. `engine.mlx.headers` checks the headers of all tensor files before MLX opens one.
-2. mlx-lm builds the model with lazy parameters. A GGUF file is read in place (`engine.mlx.gguf.weights`). Layers with its
-   blocks become those of `engine.mlx.gguf.layers`, and without the CPU kernels MLX's own. An adapter is applied (`engine.mlx.adapters`).
+2. mlx-lm builds the model with lazy parameters. A GGUF file is read in place (`engine.mlx.gguf.weights`). Its quantised
+   layers use `engine.mlx.gguf.layers`, or MLX's own layers without the CPU kernels. An adapter is applied (`engine.mlx.adapters`).
 3. On a CPU, activations become float32 (`engine.mlx.cpu.float32`). Without the CPU kernels, float parameters and
    quantisation scales become float32 too, lazily.
 4. The model becomes a `Stage`. The graph of one step tells which parameters it reads (`engine.mlx.graph`): those of its

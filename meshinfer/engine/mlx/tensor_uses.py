@@ -35,7 +35,7 @@ LOOK_SECONDS = 0.2
 _TENSORS_PER_GRAPH = 700
 """With one root for each of up to 300 layers, this stays below MLX's limit for named arrays."""
 _recorders: list[Callable[[Path, dict[str, mx.array]], None]] = []
-"""Those of the open `recorded_tensors` contexts."""
+"""One callback for each open `recorded_tensors` context."""
 
 
 @contextmanager

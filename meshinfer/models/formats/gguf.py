@@ -57,7 +57,7 @@ BLOCK_SIZES = {kind_of(number): (weights, size) for number, (_, weights, size) i
 """Weights and bytes of a block, by our names of the quantised types that MLX reads."""
 
 _MAX_COUNT = 2**24
-"""Limit for the entries of all metadata arrays together: ten times those of the largest vocabulary."""
+"""Limit for the entries of all metadata arrays together: ten times what the largest vocabulary needs."""
 _MAX_ENTRIES = 2**16
 """Limit for the tensors of a file, for its metadata keys, and for its arrays. The largest models have some thousand tensors."""
 MAX_HEADER_BYTES = 256 * 1024**2
@@ -169,7 +169,7 @@ def read_model_header(files: Sequence[Path], *, vocabulary: bool = True) -> Gguf
 
 
 def joined_headers(headers: Sequence[GgufHeader], name: str) -> GgufHeader:
-    """One header for those of a model's files. `name` is the model's name for messages.
+    """Merge the headers of a model's files. `name` is the model's name for messages.
 
     Raises:
         CorruptModel: the files are not all parts of one model.
