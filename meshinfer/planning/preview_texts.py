@@ -361,7 +361,7 @@ def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
     return f"{card.model_id} cannot be sharded over {', '.join(map(str, degrees))} ranks. Possible numbers: {legal}."
 
 
-def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constraints, why_whole: str) -> str:
+def layers_cannot_be(topology: Topology, card: ModelCard, constraints: Constraints, why_whole: str = "") -> str:
     """The operator's numbers of layers are impossible with the model's cut points, the nodes' memory, or each other."""
     wanted = ", ".join(f"{name(topology, node_id)}={count}" for node_id, count in constraints.layers[:NAMED_NODES])
     total = sum(count for _, count in constraints.layers)
