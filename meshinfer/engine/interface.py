@@ -20,11 +20,12 @@ from meshinfer.base.errors import BadInput
 from meshinfer.topology.placement import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
     from meshinfer.base.ids import ModelId
+    from meshinfer.caches.blocks import Block
     from meshinfer.models.pieces import TensorUse
     from meshinfer.pipeline.all_reduce import RankExchange
     from meshinfer.pipeline.channel import Channel
@@ -227,6 +228,8 @@ class EngineStage(Protocol):
     they can drop only draft tokens of the stage's latest speculative step, before anything else happens to that session."""
     needs_snapshots: bool = False
     """Whether some layer of the model, in any stage, has a cache that the prefix cache cannot truncate to every length."""
+    block_format: str = ""
+    """Names the layout and precision of exported blocks, whatever the range of layers. Empty: it cannot export its KV caches."""
     is_rank: bool = False
     """Whether it is a part of a tensor group."""
     leads: bool = True
@@ -320,17 +323,30 @@ class EngineStage(Protocol):
         """Take a session's cache back to a snapshot. It refuses sessions as `truncate` does."""
         raise NotImplementedError
 
-    def export_cache(self, cache: Any, start: int) -> bytes:
-        """The positions of a detached cache from `start` on, in the engine's own format."""
-        ...
+    def export_block(
+        self, source: Any, length: int, end: int, *, with_state: bool
+    ) -> Sequence[bytes | memoryview] | None:
+        """A copy of the block that ends at `end` (`caches.blocks`): one payload for each layer. No cache changes.
 
-    def import_cache(self, cache: Any, data: bytes) -> None:
-        """Append exported positions to a detached cache. They come from the same model, layers and tensor rank.
+        Args:
+            source: a detached cache, or the number of a running session, which may be in a batch.
+            length: number of its tokens.
+            end: at most `length`.
+            with_state: add the recurrent states and sliding windows. `end` is then `length`.
+
+        Returns:
+            None if that is not possible now.
+        """
+        del source, length, end, with_state
+        return None
+
+    def import_blocks(self, blocks: Iterable[Block]) -> SequenceCache:
+        """A detached cache from a chain of blocks of this stage's layers and `block_format`. They are read one at a time.
 
         Raises:
-            ProtocolError: they do not begin at its end, or do not match this stage. The cache is then unusable.
+            ProtocolError: they are no chain, a payload does not match its layer, or the last block lacks a needed state.
         """
-        ...
+        raise NotImplementedError
 
     def batches(self) -> Mapping[int, int]:
         """For each session in a padded batch, the number of that batch."""

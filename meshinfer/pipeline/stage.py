@@ -15,13 +15,12 @@ of bounds. So input from another seat is compared with what this stage expects: 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Array, EngineStage, SequenceCache
+from meshinfer.engine.interface import Array, EngineStage
 from meshinfer.pipeline.prefix_cache import KeptCaches, SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
@@ -307,52 +306,6 @@ class PipelineStage(EngineStage):
                 sessions.fixed_bytes += size.token_bytes * (size.window_tokens + chunk_tokens)
             else:
                 sessions.token_bytes += size.token_bytes
-
-    # --- export and import ----------------------------------------------------------------------
-
-    def export_prefix(self, tokens: Sequence[int], start: int = 0) -> bytes | None:
-        """The KV cache of positions `[start, len(tokens))`, from the prefix cache or from a running session.
-
-        Returns:
-            None if the range is empty, or if no cache begins with `tokens` and can be truncated to them.
-        """
-        cache = self._copy_prefix(list(tokens)) if 0 <= start < len(tokens) else None
-        return None if cache is None else self.export_cache(cache, start)
-
-    def import_prefix(self, tokens: Sequence[int], start: int, data: bytes) -> None:
-        """Add what `export_prefix` gave for the same layers to the prefix cache, as far as it has room.
-
-        Raises:
-            ProtocolError: the positions before `start` are not cached, or `data` has other positions or shapes.
-        """
-        cache = self._copy_prefix(list(tokens[:start])) if start else self.new_cache()
-        if cache is None:
-            raise ProtocolError(f"a KV cache from position {start}", expected="the positions before it first")
-        self.import_cache(cache, data)
-        if cache.length != len(tokens):
-            raise ProtocolError(f"a KV cache of {cache.length} tokens", expected=str(len(tokens)))
-        self.sessions.keep_one(Trace(SessionId(""), tokens=list(tokens)), cache)
-        self._count_cache_sizes()
-        self.sessions.evict_to_fit()
-
-    def _copy_prefix(self, tokens: list[int]) -> SequenceCache | None:
-        """A detached cache of exactly `tokens`."""
-        for cache in self._caches_beginning_with(tokens):
-            if cache is not None and cache.lowest <= len(tokens):
-                if cache.length > len(tokens):
-                    cache.shorten(len(tokens))
-                return cache
-        return None
-
-    def _caches_beginning_with(self, tokens: list[int]) -> Iterator[SequenceCache | None]:
-        if (kept := self.sessions.find(tokens)) and kept.usable_length(tokens) == len(tokens):
-            cache = kept.caches.copy()
-            if len(tokens) in kept.snapshots:
-                kept.snapshots[len(tokens)].restore(cache)
-            yield cache
-        for number, length in self.sessions.positions().items():
-            if (trace := self.sessions.running(number)) and trace.tokens[: len(tokens)] == tokens:
-                yield self.copy_cache(number, length)
 
     # --- input from another seat ----------------------------------------------------------------
 

@@ -10,7 +10,7 @@ Each session has a cache of its own, so the scheduler's layout of batches (`Step
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.caches.blocks import Block, block_start
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.scheduler import max_step_tokens
@@ -85,10 +86,10 @@ class _Snapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class _ExportedTokens:
-    layers: list[int]
-    start: int
+class _Payload:
+    layer: int
     tokens: list[int]
+    state: int | None
 
 
 class _Sampler:
@@ -161,6 +162,8 @@ class _Head(_Drafter):
 
 class ExactStage(PipelineStage):
     """The layers of one seat. Its arrays are NumPy's, of int32."""
+
+    block_format = "tokens"
 
     def __init__(self, load: LoadSeat, vocab_size: int = _PRIME, *, is_recurrent: bool = False) -> None:
         placement = load.placement
@@ -276,17 +279,28 @@ class ExactStage(PipelineStage):
     def restore_snapshot(self, session: int, snapshot: _Snapshot) -> None:
         snapshot.restore(self._caches[session])
 
-    def export_cache(self, cache: _Cache, start: int) -> bytes:
-        return encode(_ExportedTokens(list(self._layers), start, cache.tokens[start:]))
+    def export_block(self, source: _Cache | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
+        cache = self._caches.get(source) if isinstance(source, int) else source
+        if cache is None or cache.length != length:
+            return None
+        assert end == length if with_state else end <= length
+        tokens, state = cache.tokens[block_start(end) : end], cache.digests[end - 1] if with_state else None
+        return [encode(_Payload(layer, tokens, state)) for layer in self._layers]
 
-    def import_cache(self, cache: _Cache, data: bytes) -> None:
-        given = decode(_ExportedTokens, data, len(data))
-        if (given.layers, given.start) != (list(self._layers), cache.length):
-            raise ProtocolError(
-                f"a KV cache of layers {given.layers} from position {given.start}",
-                expected=f"layers {list(self._layers)} from position {cache.length}",
-            )
-        cache.append(given.tokens)
+    def import_blocks(self, blocks: Iterable[Block]) -> _Cache:
+        cache, state = self.new_cache(), None
+        for block in blocks:
+            given = [decode(_Payload, bytes(data), len(data)) for data in block.payloads]
+            spans = [(each.layer, block.name.start, block.name.start + len(each.tokens)) for each in given]
+            if spans != [(layer, cache.length, block.name.end) for layer in self._layers]:
+                raise ProtocolError(f"layers and positions {spans}", expected=f"{self._layers} from {cache.length}")
+            assert all(each.tokens == given[0].tokens for each in given), "the layers of a block disagree"
+            cache.append(given[0].tokens)
+            state = given[0].state
+            assert state in (None, cache.digests[-1]), "the state belongs to other tokens"
+        if self.needs_snapshots and state is None:
+            raise ProtocolError("a chain without a recurrent state", expected="one in its last block")
+        return cache
 
     def least_of_ranks(self, value: int) -> int:
         if self._ranks == 1:

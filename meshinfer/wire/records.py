@@ -116,6 +116,8 @@ class OpenSession:
     guesses: bool = True
     """Whether it may use speculative decoding. Not for measurements, whose text often repeats itself."""
     outline: PromptOutline = PromptOutline()
+    stores_cache: bool = False
+    """Its KV cache may be written to disks. Origins of earlier releases cannot ask their clients, so they do not allow it."""
 
 
 @dataclass(frozen=True, slots=True)

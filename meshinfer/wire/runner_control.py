@@ -63,6 +63,8 @@ class LoadSeat:
     """For the first stage: the directory of the draft model. Empty: none."""
     working_bytes: Annotated[int, at_least(0)] = 0
     """Memory that the planner has counted for the KV pool and a prefill together. 0: not known."""
+    cache_path: Annotated[str, sized(0, 4096)] = ""
+    """The directory of the node's prefix cache on disk. Empty: it has none."""
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""

@@ -86,6 +86,8 @@ class SessionStart:
     """The last stage has a grammar for this session."""
     snapshots: SnapshotPositions = ()
     """A stage takes a snapshot when a step ends at one of these positions (`pipeline.snapshots`). The most valuable first."""
+    stores_cache: bool = False
+    """See `OpenSession`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,116 @@
+"""Blocks of KV cache and their names. Pure.
+
+A block is the KV cache of up to `BLOCK_TOKENS` positions, with one payload for each layer. It begins at a multiple of
+`BLOCK_TOKENS`, and is named by a hash of all input up to its end. So it does not depend on the placement: any stage that runs
+a layer can use that layer's payload.
+
+    0         128       256       384
+    ├─────────┼─────────┼─────────┼───┤       a *chain* restores a sequence: full blocks, then a last one of any length
+                        └──────┤ state        a recurrent state or a sliding window needs a last block `with_state`
+
+A block with a state is never the parent of another. So a snapshot can be evicted without breaking a chain.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import between, sized
+from meshinfer.base.wire_ids import WireModelId
+
+BLOCK_TOKENS = 128
+"""Part of the stored format. A failover computes the unfinished block again; smaller blocks mean more files."""
+
+Digest = Annotated[bytes, sized(0, 32)]
+
+
+@dataclass(frozen=True, slots=True)
+class CacheKind:
+    """All that must be equal, besides input and layer, for a payload to be usable."""
+
+    model_id: WireModelId
+    model_digest: Annotated[str, sized(0, 128)]
+    engine: Annotated[str, sized(1, 32)]
+    format: Annotated[str, sized(1, 256)]
+    """`EngineStage.block_format`."""
+    rank: Annotated[int, between(0, 255)] = 0
+    ranks: Annotated[int, between(1, 256)] = 1
+    """A rank of a tensor group has only its share of each layer's heads."""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockName:
+    """Names the positions `[start, end)` of one input."""
+
+    end: Annotated[int, between(1, 2**31 - 1)]
+    digest: Digest
+    """Of the input `[0, end)`."""
+    parent: Digest
+    """Of the input `[0, start)`: the digest of the block before. Empty for the first block."""
+    with_state: bool = False
+    """It also has the recurrent states and sliding windows as they are at `end`: a snapshot."""
+
+    @property
+    def start(self) -> int:
+        return block_start(self.end)
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A block's payloads for a range of layers."""
+
+    kind: CacheKind
+    name: BlockName
+    first_layer: int
+    payloads: Sequence[bytes | memoryview]
+    """One for each layer, in the engine's format. It may be empty, as for a recurrent layer in a block without a state."""
+    series: str = ""
+    """Of a rolling snapshot: a store keeps only the latest two of each series."""
+
+    @property
+    def layers(self) -> range:
+        return range(self.first_layer, self.first_layer + len(self.payloads))
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(payload) for payload in self.payloads)
+
+
+def block_start(end: int) -> int:
+    """The first position of the block that ends at `end`."""
+    return (end - 1) // BLOCK_TOKENS * BLOCK_TOKENS
+
+
+class BlockNames:
+    """Names the blocks of one input. Its list of tokens may grow; after a truncation, call `cut`."""
+
+    def __init__(self, tokens: Sequence[int]) -> None:
+        self.tokens = tokens
+        self._digests = [b""]
+        """Of the input up to each multiple of `BLOCK_TOKENS`, as far as it was needed."""
+
+    def cut(self, length: int) -> None:
+        """The tokens from `length` on have changed."""
+        del self._digests[length // BLOCK_TOKENS + 1 :]
+
+    def name(self, end: int, *, with_state: bool = False) -> BlockName:
+        assert 0 < end <= len(self.tokens)
+        index = block_start(end) // BLOCK_TOKENS
+        while len(self._digests) <= index:
+            self._digests.append(self._digest(len(self._digests) * BLOCK_TOKENS))
+        return BlockName(end, self._digest(end), self._digests[index], with_state)
+
+    def chain(self, end: int, *, with_state: bool = False) -> list[BlockName]:
+        """The blocks that restore the first `end` tokens."""
+        full = range(BLOCK_TOKENS, block_start(end) + 1, BLOCK_TOKENS)
+        return [*map(self.name, full), self.name(end, with_state=with_state)]
+
+    def _digest(self, end: int) -> bytes:
+        start = block_start(end)
+        tokens = struct.pack(f"<{end - start}I", *self.tokens[start:end])
+        parent = self._digests[start // BLOCK_TOKENS].ljust(32, b"\0")
+        return hashlib.sha256(parent + tokens).digest()
