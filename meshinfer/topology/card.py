@@ -17,7 +17,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
-from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement
+from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement, Seat
 from meshinfer.topology.speed import KindSpeed as KindSpeed  # noqa: PLC0414 - a public name of this module
 
 Count = Annotated[int, between(0, 2**63 - 1)]
@@ -156,6 +156,19 @@ class TransferReport:
 
 
 @dataclass(frozen=True, slots=True)
+class BackupReport:
+    """Another node's seat that this node would take over. It holds the second copy of that seat (`planning.replicas`)."""
+
+    instance_id: WireInstanceId
+    model_id: WireModelId
+    seat: Seat
+    standby: Seat | None = None
+    """The seat with which a runner here holds or loads the same layers. Its memory is not promised."""
+    is_loaded: bool = False
+    """That runner is ready to take over."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
 
@@ -243,6 +256,8 @@ class NodeCard:
     """Memory besides that of `memory_usable_bytes` (`topology.devices`). What is promised there is in `seats`."""
     disk_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
+    backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)
+    """None for earlier releases, which only copy files, and only for placements in which they have a seat."""
 
     def kv_format_for(self, wanted: KvFormat) -> KvFormat:
         """The format in which it stores the KV cache of a placement that names `wanted`."""
