@@ -97,6 +97,10 @@ class Trace:
     """By position, in the same order."""
     promises_snapshots: bool = False
     """The first stage was told that the session can go back to them, and it has not computed since."""
+    stores_cache: bool = False
+    """Its KV cache may be written to disk."""
+    written: int = 0
+    """So many of `tokens` have not changed since `pipeline.block_writer` handled them."""
 
     def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
         """Add those that it wants."""
@@ -105,6 +109,7 @@ class Trace:
 
     def cut(self, length: int) -> None:
         del self.tokens[length:]
+        self.written = min(self.written, length)
         self.snapshots = _up_to(self.snapshots, length)
         if self.log is not None:
             self.log.cut(length)
@@ -245,7 +250,9 @@ class SessionTable(Generic[_Cache]):
             if start.number in self._running or len(self._running) >= self.max_sessions:
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
             computed_before = start.resumed and start.emitted > 0
-            self._running[start.number] = Trace(start.session_id, computed_before, wanted_snapshots=start.snapshots)
+            self._running[start.number] = Trace(
+                start.session_id, computed_before, wanted_snapshots=start.snapshots, stores_cache=start.stores_cache
+            )
 
     def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
         """End sessions. Returns those that were running."""

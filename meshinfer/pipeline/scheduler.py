@@ -481,6 +481,7 @@ class FirstStage:
                 resumed=record.resumed,
                 has_grammar=record.has_grammar,
                 snapshots=session.snapshots,
+                stores_cache=record.stores_cache and record.shares_caches,
             )
         )
         if record.resumed or (record.shares_caches and self._is_kept(record)):

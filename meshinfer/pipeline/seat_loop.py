@@ -449,6 +449,8 @@ class SeatLoop:
                     channel.send(frame)
         self._stepper.record()
         self._progress.end_step(decode=control.samples and not control.has_draft_tokens)
+        if self._stepper.writer:
+            self._stepper.writer.after_step(control)
         self._refresh()
 
     def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:

@@ -21,6 +21,8 @@ from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array, EngineStage
+from meshinfer.pipeline.block_writer import BlockWriter
+from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.prefix_cache import KeptCaches, SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
@@ -41,6 +43,10 @@ class PipelineStage(EngineStage):
     def __init__(self, *, max_rows: int, max_tokens: int, context_tokens: int) -> None:
         self.recomputed_tokens = 0
         """Tokens that were computed again for resumed sessions, since the start."""
+        self.disk: DiskCache | None = None
+        """None if the node has no store, or if the engine cannot export this model's KV cache."""
+        self.writer: BlockWriter | None = None
+        """Writes to `disk`."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
@@ -68,6 +74,10 @@ class PipelineStage(EngineStage):
         step = 4 * self._max_tokens + sum(4 * math.prod(each.shape(1, self._max_tokens)) for each in self.inputs)
         return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
 
+    def use_disk(self, disk: DiskCache) -> None:
+        """Keep the prefix cache on disk too, from the next step on."""
+        self.disk, self.writer = disk, BlockWriter(self, disk)
+
     def set_stage(self, index: int, count: int) -> None:
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""
         self._stage_index, self._stage_count = index, count
@@ -84,9 +94,11 @@ class PipelineStage(EngineStage):
     def keep_sessions(self) -> None:
         """The epoch is over: move the KV caches of running sessions to the prefix cache."""
         caches = self.detach_all(self.sessions.positions())
-        for number, cache in caches.items():
-            if trace := self.sessions.running(number):
-                trace.cut(cache.length)
+        traces = {number: trace for number in caches if (trace := self.sessions.running(number))}
+        for number, trace in traces.items():
+            trace.cut(caches[number].length)
+        if self.writer:
+            self.writer.ended(traces, caches)
         self.sessions.keep(caches)
         self.release_buffers()
 
@@ -215,6 +227,8 @@ class PipelineStage(EngineStage):
             else:
                 self.truncate(number, position)
             trace.cut(position)
+        if self.writer:
+            self.writer.before_forward(control)
         outputs = self.forward(control, tokens, carried)
         self._unrecorded = control, tokens, outputs
         return outputs
@@ -260,6 +274,8 @@ class PipelineStage(EngineStage):
             trace = ended.get(number) or sessions.running(number)
             if trace is not None and held < len(trace.tokens):
                 trace.cut(held)
+        if self.writer and ended:
+            self.writer.ended(ended, kept, control.forgotten)
         for number, cache in kept.items():
             sessions.keep_one(ended[number], cache)
         for number, batch in self.batches().items():

@@ -200,6 +200,7 @@ class Answering:
             guesses=request.guesses,
             client=request.client,
             outline=request.outline,
+            stores_cache=request.shares_caches,
         )
         attempts.is_at_pool_end = ended = False
         try:
