@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
@@ -258,6 +259,10 @@ class NodeCard:
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
     backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)
     """None for earlier releases, which only copy files, and only for placements in which they have a seat."""
+    stores_cache: bool = field(default=False, kw_only=True)
+    """Its prefix cache on disk is on. False for earlier releases, and while that is off for the node or the mesh."""
+    cache_rules: CacheRules = field(default=CacheRules(), kw_only=True)
+    """Announced when they are applied. Blocks only pass between nodes with the same rules, so that cleared ones stay gone."""
 
     def kv_format_for(self, wanted: KvFormat) -> KvFormat:
         """The format in which it stores the KV cache of a placement that names `wanted`."""

@@ -42,6 +42,8 @@ class GenerateRequest:
     """Whether it may use speculative decoding."""
     outline: PromptOutline = field(default_factory=PromptOutline)
     """Where its messages begin."""
+    stores_cache: bool = True
+    """Its client allows its KV cache on disks."""
 
 
 @dataclass(frozen=True, slots=True)

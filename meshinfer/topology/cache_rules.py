@@ -1,0 +1,59 @@
+"""What users have decided about the prefix cache of the whole mesh: its switch, and when it was cleared. Pure.
+
+There is no leader. Each node keeps the rules on its disk and its card, and merges those of all cards that it sees. Every part
+is a *stamp* that only grows, and merging takes the greater one, so all nodes agree in the end, also those that were away.
+
+    off     the switch gets a new odd stamp, from the clock
+    on      the switch rises by one. So it undoes the `off` that this node has seen, and no later one
+    clear   the model gets a new stamp. A node that learns of it deletes all its blocks of that model
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Annotated
+
+from meshinfer.base.bounds import between, sized
+from meshinfer.base.wire_ids import OptionalModelId
+
+Stamp = Annotated[int, between(0, 2**63 - 1)]
+"""Unix time in milliseconds, or more if the mesh already has such a stamp."""
+
+ALL_MODELS = ""
+MOST_CLEARS = 32
+"""Each takes up to 200 bytes of every card. A node that is away while more models are cleared misses the oldest of them."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheRules:
+    """The switch and the clears that a node has applied."""
+
+    switch: Stamp = 0
+    clears: Annotated[tuple[tuple[OptionalModelId, Stamp], ...], sized(0, MOST_CLEARS)] = ()
+    """The latest clear of `ALL_MODELS`, then those of single models, the latest first."""
+
+    @property
+    def is_off(self) -> bool:
+        return self.switch % 2 == 1
+
+    def switched(self, *, on: bool, now_ms: int) -> CacheRules:
+        """Switching off also clears: a node that is away until it is on again would otherwise keep its blocks."""
+        if on:
+            return replace(self, switch=self.switch + self.is_off)
+        return replace(self.cleared(ALL_MODELS, now_ms), switch=max(now_ms, self.switch + 1) | 1)
+
+    def cleared(self, model_id: str, now_ms: int) -> CacheRules:
+        stamp = max([now_ms, *(stamp + 1 for _, stamp in self.clears)])
+        return self.merged(CacheRules(clears=((model_id, stamp),)))
+
+    def merged(self, other: CacheRules) -> CacheRules:
+        if other == self:
+            return self
+        latest = dict(sorted((*self.clears, *other.clears)))
+        clears = sorted(latest.items(), key=lambda clear: (clear[0] != ALL_MODELS, -clear[1], clear[0]))
+        return CacheRules(max(self.switch, other.switch), tuple(clears[:MOST_CLEARS]))
+
+    def clears_since(self, earlier: CacheRules) -> list[str]:
+        """The models that were cleared after `earlier`, perhaps with `ALL_MODELS`."""
+        before = dict(earlier.clears)
+        return [model_id for model_id, stamp in self.clears if stamp > before.get(model_id, 0)]
