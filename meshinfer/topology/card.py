@@ -170,6 +170,18 @@ class BackupReport:
 
 
 @dataclass(frozen=True, slots=True)
+class ReplicaReport:
+    """How much of the KV cache of another node's seat this node has on its disk."""
+
+    placement_id: WirePlacementId
+    seat_index: Count
+    tokens: Count = 0
+    """Length of the latest conversation that the seat's node has stored."""
+    behind_tokens: Count = 0
+    """The most tokens of one recent conversation that a failover would compute again, although that node has stored them."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
 
@@ -263,6 +275,12 @@ class NodeCard:
     """Its prefix cache on disk is on. False for earlier releases, and while that is off for the node or the mesh."""
     cache_rules: CacheRules = field(default=CacheRules(), kw_only=True)
     """Announced when they are applied. Blocks only pass between nodes with the same rules, so that cleared ones stay gone."""
+    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = field(default=(), kw_only=True)
+    """The replicas that it keeps up to date now. Like other counters, they are up to 4 s old."""
+
+    def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
+        wanted = placement_id, seat_index
+        return next((each for each in self.replicas if (each.placement_id, each.seat_index) == wanted), None)
 
     def kv_format_for(self, wanted: KvFormat) -> KvFormat:
         """The format in which it stores the KV cache of a placement that names `wanted`."""
@@ -304,12 +322,12 @@ class NodeCard:
 
     @property
     def substance(self) -> NodeCard:
-        """The card without counters, load, coordinate, transfers and disk space, which change all the time. Any other change
-        is announced at once.
+        """The card without counters, load, coordinate, transfers, replicas and disk space, which change all the time. Any other
+        change is announced at once.
         """
         seats = tuple(seat.substance for seat in self.seats)
         counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}
-        return replace(self, **counters, seats=seats, transfers=())
+        return replace(self, **counters, seats=seats, transfers=(), replicas=())
 
     @property
     def slowdown(self) -> float:
