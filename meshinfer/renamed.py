@@ -487,6 +487,7 @@ RENAMED = {
     "pipeline.tail:Tail": "pipeline.last_stage:LastStage",
     "planning.choice:EVERY_ORDER_HOLDERS": "planning.placement_search:EVERY_ORDER_HOSTS",
     "planning.choice:Choice": "planning.placement_search:Pipeline",
+    "planning.stored_layers:spare_copies": "planning.replicas:spare_copies",
     "planning.objective:Node": "planning.objective:NodeKey",
     "pipeline.completing:Completion": "pipeline.completing:CacheBackfill",
     "planning.cost:Prediction": "planning.cost:PlacementTimes",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from meshinfer.base.ids import NodeId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.placement import Placement, Seat
@@ -77,26 +76,6 @@ def missing_ranges(stored: Iterable[tuple[int, int]], start: int, end: int) -> t
             gaps.append((known, min(first, end)))
         known = max(known, last)
     return tuple(gaps)
-
-
-def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
-    """The ranges of layers that this node should copy, because only one other machine has all of their files.
-
-    The next seat on another machine copies them. Every node of a placement computes the same.
-    """
-    cards, seats = tuple(nodes), placement.seats
-    machines = {card.node_id: card.machine_id for card in cards}
-    wanted: list[tuple[int, int]] = []
-    for index, seat in enumerate(seats):
-        if seat.rank:
-            continue
-        holders = {card.machine_id for card in cards if has_files(card, placement, seat.start, seat.end)}
-        following = (other.node_id for other in (*seats[index + 1 :], *seats[:index]))
-        copier = next((other for other in following if machines.get(other, other) not in holders), None)
-        # The ranks of a tensor group may have the files only together.
-        if (len(holders) == 1 or (seat.ranks > 1 and not holders)) and copier == own_id:
-            wanted.append((seat.start, seat.end))
-    return tuple(wanted)
 
 
 def has_files(node: NodeCard, placement: Placement, start: int, end: int, rank: int = 0, ranks: int = 1) -> bool:

@@ -13,7 +13,8 @@ from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.downloads import fetches
 from meshinfer.planning.planner import plan
-from meshinfer.planning.stored_layers import missing_layers, spare_copies, stores, stores_seat
+from meshinfer.planning.replicas import spare_copies
+from meshinfer.planning.stored_layers import missing_layers, stores, stores_seat
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
@@ -61,7 +62,7 @@ def test_a_model_of_which_only_parts_are_left_can_be_planned_if_they_are_complet
     assert "layers 4 to 5" in torn.refusals[0].explanation
 
 
-def test_the_next_stage_copies_what_only_one_node_has() -> None:
+def test_the_backup_of_a_stage_copies_its_files() -> None:
     nodes = [node_card("a"), with_part("b", (3, 6)), with_part("c", (6, 8))]
     assert spare_copies(SPLIT, B, nodes) == ((0, 3),), "the others have theirs from a"
     assert spare_copies(SPLIT, A, nodes) == spare_copies(SPLIT, C, nodes) == ()
@@ -145,7 +146,7 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
 def test_the_gpus_of_a_machine_count_as_one_copy() -> None:
     further = replace(with_part("b", (3, 6)), main_node_id=A)
     nodes = [with_part("a", (0, 3)), further, with_part("c", (6, 8))]
-    assert spare_copies(SPLIT, B, nodes) == ()
+    assert spare_copies(SPLIT, B, nodes) == ((6, 8),)
     assert spare_copies(SPLIT, C, nodes) == ((0, 3), (3, 6))
     in_common_store = [node_card("a"), node_card("b", main_node_id=A), with_part("c", (6, 8))]
     assert spare_copies(SPLIT, C, in_common_store) == ((0, 3), (3, 6))

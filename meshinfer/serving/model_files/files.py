@@ -39,7 +39,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
-from meshinfer.planning.stored_layers import spare_copies
+from meshinfer.planning.replicas import spare_copies
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
 from meshinfer.serving.this_node import ThisNode
@@ -372,8 +372,8 @@ class ModelFiles:
 async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int, int], Awaitable[None]]) -> None:
     """Keep a second copy of each stage's files until cancelled, so that the loss of one node never takes the only copy.
 
-    A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the next
-    seat's node copies the files of each stage that only one live node has. If that node is lost, the repair loads its layers
+    A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the
+    backup of each stage (`planning.replicas`) copies its files. If the stage's node is lost, the repair loads its layers
     from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model.
     """
     retry_at: dict[tuple[str, int, int], float] = {}
@@ -382,14 +382,14 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
         await trio.sleep(LOOK_SECONDS)
         for instance in this_node.instances():
             placement = instance.placement
-            if instance.state != "ready" or this_node.node_id not in placement.node_ids:
+            if instance.state != "ready":
                 continue
             for start, end in spare_copies(placement, this_node.node_id, this_node.mesh.topology().nodes):
                 layers = placement.model_digest, start, end
                 if trio.current_time() < retry_at.get(layers, 0.0):
                     continue
                 what = f"{format_layers([(start, end)])} of {placement.model_id}"
-                log.info("copying %s, which only one node has", what)
+                log.info("copying %s, to take them over if their node is lost", what)
                 try:
                     await copy(placement, start, end)
                 except (MeshinferError, OSError) as error:

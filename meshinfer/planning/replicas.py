@@ -1,0 +1,110 @@
+"""Which node is the *backup* of a seat: the one that would take its layers if its node were lost. Pure.
+
+The backup holds the second copy of the seat's files and the replica of its KV cache, and may keep the layers loaded as a standby.
+It is on another machine, and has the seat's engine. The first difference in this order decides:
+
+    1. it has a store for blocks
+    2. it has no seat of the placement. Such a node counts only if it has room for the seat
+    3. it is the backup already, as its card says
+    4. it has room for the seat, beside its own
+    5. it computes with the same floats, so it can use the blocks
+    6. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
+    7. it has the files
+
+A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
+one later change: from a node with a seat to a node without.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from meshinfer.base.ids import NodeId, digest_hex
+from meshinfer.planning.engines import offers
+from meshinfer.planning.stored_layers import has_files
+from meshinfer.topology.card import BackupReport, NodeCard
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+
+def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
+    """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` are those of all live nodes."""
+    backup = backup_node(placement, seat_index, cards)
+    return backup.node_id if backup and backup.stores_cache else None
+
+
+def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeCard | None:
+    """The backup of a seat; None if no other machine could take it. The seat's own node may be lost already."""
+    seat, by_id = placement.seats[seat_index], {card.node_id: card for card in cards}
+    own, engine = by_id.get(seat.node_id), placement.engine_of(seat)
+    machine = own.machine_id if own else seat.node_id
+    file_bytes = _file_bytes(placement, seat, by_id.values())
+    need_bytes = _promised_bytes(placement, seat_index, own) or file_bytes
+    stage = placement.stage_of(seat_index)
+    distances: dict[NodeId, tuple[int, bool]] = {}
+    for position, indices in enumerate(placement.stages):
+        for node_id in (placement.seats[index].node_id for index in indices):
+            distance = abs(position - stage), position < stage
+            distances[node_id] = min(distance, distances.get(node_id, distance))
+
+    ranked: list[tuple[tuple[object, ...], NodeCard]] = []
+    for card in by_id.values():
+        if card.machine_id == machine or card.takes_nothing or not offers(card, engine):
+            continue
+        is_backup = backup_report(card, placement, seat) is not None
+        stores = has_files(card, placement, seat.start, seat.end, seat.rank, seat.ranks)
+        has_disk = stores or card.disk_free_bytes is None or card.disk_free_bytes >= file_bytes
+        has_room = is_backup or (has_disk and _free_bytes(card, engine) >= need_bytes)
+        has_seat = card.node_id in distances
+        if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
+            continue
+        hops, is_before = distances.get(card.node_id, (0, False))
+        other_floats = engine != LLAMA_ENGINE and own is not None and card.is_cpu != own.is_cpu
+        # With room, the layers move as they are, and a node with the files is the better one.
+        nearness = (not stores, hops) if has_room else (hops, not stores)
+        spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
+        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, other_floats, nearness, is_before, spread)
+        ranked.append((rank, card))
+    return min(ranked, key=lambda each: each[0])[1] if ranked else None
+
+
+def backup_report(card: NodeCard, placement: Placement, seat: Seat) -> BackupReport | None:
+    """What a node announces as the backup of a seat. It outlasts epochs in which the seat keeps its node and its layers."""
+    wanted = placement.model_id, seat.node_id, seat.start, seat.end
+    reports = card.backups or ()
+    return next((r for r in reports if (r.model_id, r.seat.node_id, r.seat.start, r.seat.end) == wanted), None)
+
+
+def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
+    """The ranges of layers whose files this node should copy: it is their backup, and lacks them.
+
+    The backup of a tensor group's first rank copies the whole layers. The other ranks get no copies of their own.
+    """
+    cards = tuple(nodes)
+    backups = ((seat, backup_node(placement, i, cards)) for i, seat in enumerate(placement.seats) if not seat.rank)
+    return tuple(
+        (seat.start, seat.end)
+        for seat, backup in backups
+        if backup and backup.node_id == own_id and not has_files(backup, placement, seat.start, seat.end)
+    )
+
+
+def _free_bytes(card: NodeCard, engine: str) -> int:
+    further = sum(card.free_bytes(each.pool) for each in card.pools) if engine == LLAMA_ENGINE else 0
+    return card.memory_free_bytes + further
+
+
+def _promised_bytes(placement: Placement, seat_index: int, card: NodeCard | None) -> int:
+    """The memory that the seat has on its own node, in all pools. 0 if that is not known."""
+    wanted = placement.placement_id, seat_index
+    reports = (each for each in (card.seats if card else ()) if (each.placement_id, each.seat_index) == wanted)
+    return max((each.promised_bytes + sum(size for _, size in each.pool_bytes) for each in reports), default=0)
+
+
+def _file_bytes(placement: Placement, seat: Seat, cards: Iterable[NodeCard]) -> int:
+    """An estimate of the size of the seat's files: its share of the layers."""
+    digest, model_bytes = placement.model_digest, 0
+    for card in cards:
+        whole = (each.file_bytes for each in card.models if each.digest == digest)
+        parts = (each.model_bytes for each in (*card.parts, *card.rank_parts) if each.digest == digest)
+        model_bytes = max((model_bytes, *whole, *parts))
+    return model_bytes * seat.layers // (placement.layer_count * seat.ranks)
