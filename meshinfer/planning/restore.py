@@ -1,0 +1,59 @@
+"""Restore or compute: how long it takes to bring a KV cache to a seat, by transferring its blocks or by prefill. Pure."""
+
+from __future__ import annotations
+
+from math import fsum, inf
+
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.measured import UNMEASURED_DISK, link_rates
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.placement_check import predict_placement
+from meshinfer.planning.workload import Workload
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+
+def transfer_seconds(topology: Topology, source: NodeId, target: NodeId, size_bytes: int) -> float:
+    """Time to copy blocks from one node's disk to another's. The slowest of the link and the two disks counts."""
+    disks = (topology.by_id[node].disk_bytes_per_second or UNMEASURED_DISK for node in (source, target))
+    return size_bytes / min(link_rates(topology, source, target).speed.bandwidth_bytes_per_second, *disks)
+
+
+def prefill_seconds(placement: Placement, topology: Topology, card: ModelCard, start: int, end: int) -> float:
+    """Time to compute the positions `[start, end)` of one session. A stage that lacks them needs the stages before it, too."""
+
+    def until(tokens: int) -> float:
+        workload = Workload(tokens + 2, 1, prompt_tokens=tokens + 1)
+        return predict_placement(placement, topology, card, workload).ttft_seconds if tokens else 0.0
+
+    return max(0.0, until(end) - until(start))
+
+
+def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card: ModelCard, tokens: int) -> float:
+    """Time until `new` has a KV cache of `tokens` that `old` has: by transfer if that is possible and faster, else by prefill."""
+    if not tokens:
+        return 0.0
+    sized = with_kv_format(card, new.kv_format)
+
+    def seconds(source: Seat, target: Seat) -> float:
+        start, end = max(source.start, target.start), min(source.end, target.end)
+        if start >= end or (source.ranks == target.ranks and source.rank != target.rank):
+            return 0.0
+        if _format(old, source, topology) != _format(new, target, topology):
+            return inf
+        if source == target:
+            return 0.0  # its runner stays
+        nodes = topology.by_id[source.node_id], topology.by_id[target.node_id]
+        if not all(node.stores_cache for node in nodes):
+            return inf
+        size_bytes = sized.cache_bytes(start, end, tokens, 1, nodes[1].arithmetic) // target.ranks
+        return transfer_seconds(topology, source.node_id, target.node_id, size_bytes)
+
+    transfer = max(fsum(seconds(source, target) for source in old.seats) for target in new.seats)
+    return min(transfer, prefill_seconds(new, topology, card, 0, tokens))
+
+
+def _format(placement: Placement, seat: Seat, topology: Topology) -> tuple[object, ...]:
+    """What decides `caches.blocks.CacheKind`, as far as cards show it. MLX has other float types on a GPU than on a CPU."""
+    node, engine = topology.by_id[seat.node_id], placement.engine_of(seat)
+    return engine, node.kv_format_for(placement.kv_format), seat.ranks, engine == LLAMA_ENGINE or node.is_cpu
