@@ -252,7 +252,7 @@ def _work(
         lambda: not files_stored.is_set(),
     )
     memory = stepper.read_memory()
-    agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
+    agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))
     size = str(stepper.vocab_size)
     # -P as for the runner itself: do not import modules from the current directory.
     command = (sys.executable, "-P", "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", size)

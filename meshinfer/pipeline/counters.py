@@ -44,6 +44,7 @@ class RunnerCounters:
     computing_seconds: float = 0.0
     clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
     """The time in seconds. Simulations have a virtual one."""
+    cached_tokens: int = field(default=0, kw_only=True)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0

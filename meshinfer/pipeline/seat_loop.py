@@ -521,6 +521,7 @@ class SeatLoop:
         memory = self._stepper.read_memory()
         progress.active_bytes, progress.peak_engine_bytes = memory.active, memory.peak
         progress.cache_bytes = self._stepper.cache_bytes
+        progress.cached_tokens = sum(self._stepper.sessions.positions().values())
 
     def _count_sessions(self) -> None:
         progress = self._progress

@@ -390,7 +390,7 @@ class FakeRunner:
         for tenth in range(10):
             self._say(Loading(tenth, 10, 1))
             thread.sleep(seconds / 10)
-        self._say(Loaded(1000, 1000, seconds))
+        self._say(Loaded(1000, 1000, seconds, TimedStage.block_format))
         is_recurrent = load.placement.model_id in self._fabric.recurrent_models
         # Not `partial`: `load` changes with each epoch.
         self._stage = TimedStage(

@@ -74,6 +74,8 @@ class SeatReport:
     """On the first stage: micro-batches over which its running sessions are spread."""
     pool_bytes: PoolBytes = ()
     """Promised in the node's further pools. `promised_bytes` is that in its main pool."""
+    cached_tokens: Count = 0
+    """Tokens in the KV caches of its running sessions together."""
 
     @property
     def loads(self) -> bool:
@@ -94,6 +96,7 @@ class SeatReport:
             peak_process_bytes=0,
             sessions=0,
             micro_batches=0,
+            cached_tokens=0,
             step_seconds=0.0,
             progress=round(self.progress, 1),
         )

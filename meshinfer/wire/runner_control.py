@@ -169,6 +169,8 @@ class Loaded:
     resident_bytes: Annotated[int, at_least(0)]
     """Memory in use according to the kernel."""
     seconds: Annotated[float, finite(0)]
+    block_format: Annotated[str, sized(0, 256)] = ""
+    """`EngineStage.block_format`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +219,8 @@ class Heartbeat:
     """How many times longer than `step_seconds` tells the current step may take, because it attends to more tokens."""
     prompt_factor: Annotated[float, finite(0)] = 1.0
     """The same for `prompt_seconds`."""
+    cached_tokens: Annotated[int, at_least(0)] = 0
+    """Tokens in the KV caches of its running sessions together."""
 
 
 @dataclass(frozen=True, slots=True)

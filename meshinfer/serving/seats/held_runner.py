@@ -72,3 +72,5 @@ class HeldRunner:
     """The origins that have channels to this runner."""
     weight_bytes: int = 0
     """Memory of its arrays when it had loaded its layers; 0 until then."""
+    block_format: str = ""
+    """The format of its blocks of KV cache, once it has loaded its layers. Empty if it has none."""

@@ -80,6 +80,7 @@ class HeldSeat:
     """It has had a session."""
     pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
     """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
+    cached_tokens: int = 0
 
     def promised_in(self, pool: str) -> int:
         return self._part(self.promised_bytes, pool)
@@ -179,4 +180,5 @@ class HeldSeat:
             error=self.error,
             error_code=self.error_code,
             pool_bytes=tuple(sorted(self.pool_bytes.items())) if self.promised_bytes else (),
+            cached_tokens=self.cached_tokens,
         )

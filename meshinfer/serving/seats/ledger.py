@@ -370,7 +370,7 @@ class SeatLedger:
                 seat.peak_engine_bytes = message.peak_engine_bytes
                 seat.peak_process_bytes = message.peak_process_bytes
                 seat.sessions = message.sessions + message.waiting
-                seat.micro_batches = message.micro_batches
+                seat.micro_batches, seat.cached_tokens = message.micro_batches, message.cached_tokens
                 seat.step_seconds = message.step_seconds
             case ChannelLost(_, _, other, reason):
                 return self._cut(seat, f"lost contact with seat {other}: {reason}", now)

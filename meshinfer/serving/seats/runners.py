@@ -374,7 +374,7 @@ class SeatRunners:
                 self._this_node.mesh.frame_arrived(peer, message.byte_count, message.seconds)
             return
         if isinstance(message, Loaded):
-            held.loads, held.weight_bytes = False, message.active_bytes
+            held.loads, held.weight_bytes, held.block_format = False, message.active_bytes, message.block_format
             log.info("seat %s: its layers are loaded, in %.2f s", held.key, message.seconds)
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
             # Before the seat fails: its repair must be planned with the lower figure.
@@ -484,6 +484,13 @@ class SeatRunners:
     def heartbeats(self) -> dict[SeatKey, Heartbeat]:
         """The last heartbeat of each runner, for metrics."""
         return {key: held.heartbeat for key, held in self._held.items() if held.heartbeat is not None}
+
+    def block_format(self, placement: Placement, seat_index: int) -> str | None:
+        """The format of the blocks that a seat can use. None until a runner here has loaded its layers."""
+        wanted = placement.placement_id, seat_index
+        loaded = (held for held in self._held.values() if not held.loads)
+        found = (held for held in loaded if (held.placement.placement_id, held.key.seat_index) == wanted)
+        return next((held.block_format for held in found), None)
 
     def pids(self) -> dict[SeatKey, int]:
         """The process ids of the runners, for operators and for tests that kill runners."""
