@@ -87,6 +87,8 @@ class Generation:
         self.progress = RequestProgress(request_id, ask.model_id, trio.current_time())
         self.client = ""
         """See `GenerateRequest.client`."""
+        self.stores_cache = True
+        """See `GenerateRequest.stores_cache`."""
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = replace(settings, context_tokens=max(settings.context_tokens, ask.context_tokens or 0))
         self._random_bits = random_bits
@@ -203,6 +205,7 @@ class Generation:
                 guesses=ask.exact_prompt is None or ask.exact_prompt.guesses,
                 client=self.client,
                 outline=prompt.outline,
+                stores_cache=self.stores_cache,
             )
 
         prompt_by_completion = [prompts[answer // ask.choices] for answer in range(ask.answers)]

@@ -28,6 +28,7 @@ from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_genera
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
+from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenize import TokenisingApi
 from meshinfer.base.ids import SessionId, digest_hex
@@ -101,6 +102,7 @@ class InferenceApi:
             if body.get("model") in held:  # the adapter takes an id that equals an alias for the catalogue's model
                 ask = replace(ask, model_id=body["model"])
             generation = Generation(ask, request_id, self._backend, self._library, self._settings, self._metrics)
+            generation.stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
             generation.progress.client = client_name(program)

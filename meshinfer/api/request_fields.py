@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from difflib import get_close_matches
 from functools import lru_cache
 from typing import Annotated, Any
@@ -46,6 +46,25 @@ class Tolerant(BaseModel):
     """An object of a request body in a protocol that gets new fields without a new version. Unknown ones are ignored."""
 
     model_config = ConfigDict(extra="ignore", strict=True, frozen=True, hide_input_in_errors=True, allow_inf_nan=False)
+
+
+class CacheOptions(BaseModel):
+    """The fields of every protocol that keep a request's KV cache off all disks. `allows_storing` reads them."""
+
+    prompt_cache_retention: Any = None
+    """`in_memory`, or any other value than `24h`, keeps the KV cache off all disks, like `Cache-Control: no-store`."""
+    cache_prompt: Any = None
+    """`false` does the same."""
+
+
+def allows_storing(body: Mapping[str, Any], cache_control: Iterable[str]) -> bool:
+    """Whether a request with this body and these `Cache-Control` headers allows its KV cache on disks.
+
+    OpenAI's `store: false` is about stored responses. Coding agents always send it, and need the cache most.
+    """
+    directives = {directive.strip().lower() for header in cache_control for directive in header.split(",")}
+    is_retained = body.get("prompt_cache_retention") in (None, "24h")  # a misspelt `in_memory` must not be stored
+    return is_retained and body.get("cache_prompt") is not False and "no-store" not in directives
 
 
 def _whole(number: Any) -> Any:

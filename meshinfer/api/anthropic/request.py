@@ -19,6 +19,7 @@ from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, Reques
 from meshinfer.api.errors import UnsupportedParameter
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
+    CacheOptions,
     ModelName,
     StopStrings,
     TextContent,
@@ -81,7 +82,7 @@ _MESSAGE = {
 }
 
 
-class MessagesBody(Tolerant, SamplingOptions):
+class MessagesBody(Tolerant, SamplingOptions, CacheOptions):
     """The supported fields of the request body. Messages, system prompt and tools are checked when they are converted."""
 
     model: ModelName

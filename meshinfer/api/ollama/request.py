@@ -22,6 +22,7 @@ from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import (
+    CacheOptions,
     Int,
     ModelName,
     StopStrings,
@@ -94,7 +95,7 @@ class _Message(Tolerant):
     tool_call_id: str | None = None
 
 
-class OllamaBody(Tolerant):
+class OllamaBody(Tolerant, CacheOptions):
     """The supported fields that both bodies have."""
 
     model: ModelName

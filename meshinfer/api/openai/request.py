@@ -15,6 +15,7 @@ from pydantic import Field
 from meshinfer.api.dialect import AnswerFormat, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.request_fields import (
+    CacheOptions,
     Int,
     ModelName,
     StopStrings,
@@ -44,8 +45,8 @@ MAX_CHOICES = 128
 IGNORED = frozenset(
     (
         *("user", "metadata", "store", "safety_identifier", "service_tier", "prediction"),
-        *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention"),
-        *("cache_prompt", "id_slot", "timings_per_token", "return_progress", "keep_alive", "request_id", "priority"),
+        *("prompt_cache_key", "prompt_cache_options"),
+        *("id_slot", "timings_per_token", "return_progress", "keep_alive", "request_id", "priority"),
         *("guided_decoding_backend", "guided_whitespace_pattern"),
         *("include_reasoning", "reasoning_format", "usage", "provider", "transforms", "route", "cache_control"),
         *("chat_id", "session_id", "conversation_id", "cache_salt", "tool_stream", "parse_tool_calls"),
@@ -196,7 +197,7 @@ class _StreamOptions(Strict):
     """vLLM's option for usage in every chunk. Only the last chunk has it."""
 
 
-class OpenAiBody(GuidedFields, SamplingOptions):
+class OpenAiBody(GuidedFields, SamplingOptions, CacheOptions):
     """The supported fields that both request bodies have."""
 
     model_config = also_accepting(IGNORED, NOT_SERVED, OTHER_NAMES)

@@ -25,6 +25,7 @@ from meshinfer.api.openai.responses.tools import callable_tools, offered_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
 from meshinfer.api.request_fields import (
     MAX_MESSAGES,
+    CacheOptions,
     ModelName,
     StopStrings,
     TokenLimit,
@@ -78,7 +79,7 @@ class _Text(Tolerant):
 _INPUT = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "object"}}, {"type": "null"}]}
 
 
-class ResponsesBody(Tolerant, SamplingOptions):
+class ResponsesBody(Tolerant, SamplingOptions, CacheOptions):
     """The supported fields of the request body. Items and tools are checked when they are converted."""
 
     model: ModelName
