@@ -1,0 +1,60 @@
+"""The format of a block's file. Pure.
+
+    magic   length and checksum of each layer   the payloads, in the order of the layers
+    8       8 + 16 bytes for each
+
+A checksum is the XXH3-128 of the block's kind, its name, the layer's number and the payload. So a file that stands in the place
+of another one fails as a damaged one does. One layer can be read and verified without the others.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+
+import msgspec
+import xxhash
+
+from meshinfer.caches.blocks import Block, BlockName, CacheKind
+
+_MAGIC = b"MIKVBLK1"
+_LAYER = struct.Struct("<Q16s")
+
+
+def encode(block: Block) -> list[bytes | memoryview]:
+    """The content of the block's file, in parts. The payloads are not copied."""
+    table = (
+        _LAYER.pack(len(payload), _checksum(block.kind, block.name, layer, payload))
+        for layer, payload in zip(block.layers, block.payloads, strict=True)
+    )
+    return [_MAGIC + b"".join(table), *block.payloads]
+
+
+def decode(
+    read: Callable[[int, int], bytes], size_bytes: int, kind: CacheKind, name: BlockName, stored: range, wanted: range
+) -> list[bytes] | None:
+    """The payloads of the layers `wanted` in a file with the layers `stored`. None if they are not this block's.
+
+    `read` takes an offset and a length. `size_bytes` is the size of the file.
+    """
+    offset = len(_MAGIC) + len(stored) * _LAYER.size
+    header = read(0, min(offset, size_bytes))
+    if len(header) != offset or not header.startswith(_MAGIC):
+        return None
+    table = list(_LAYER.iter_unpack(header[len(_MAGIC) :]))
+    if offset + sum(length for length, _ in table) != size_bytes:
+        return None
+    payloads: list[bytes] = []
+    for layer, (length, checksum) in zip(stored, table, strict=True):
+        if layer in wanted:
+            payloads.append(read(offset, length))
+            if _checksum(kind, name, layer, payloads[-1]) != checksum:
+                return None
+        offset += length
+    return payloads
+
+
+def _checksum(kind: CacheKind, name: BlockName, layer: int, payload: bytes | memoryview) -> bytes:
+    checksum = xxhash.xxh3_128(msgspec.json.encode((kind, name, layer)))
+    checksum.update(payload)  # releases the GIL
+    return checksum.digest()

@@ -1,0 +1,275 @@
+"""The index of a block store: one SQLite row for each file, and the order of eviction.
+
+Blocks form trees, because conversations share their beginnings. Only a *leaf* is evicted: a block that no other block with one of
+its layers continues. So a chain shrinks from its end, and a beginning stays for as long as any of its continuations.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TypeVar
+
+import msgspec
+
+from meshinfer.base.ids import ModelId
+from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, CacheKind
+
+SERIES_LENGTH = 2
+"""Rolling snapshots to keep. The latest one may not have reached all stages or replicas."""
+
+_SCHEMA = """
+CREATE TABLE blocks (
+    serial INTEGER PRIMARY KEY AUTOINCREMENT, kind_key BLOB, kind BLOB, model_id TEXT, model_digest TEXT,
+    end_position INTEGER, digest BLOB, parent BLOB, with_state INTEGER,
+    first_layer INTEGER, end_layer INTEGER, size_bytes INTEGER, series TEXT, used_at REAL
+);
+CREATE INDEX by_digest ON blocks (kind_key, digest);
+CREATE INDEX by_parent ON blocks (kind_key, parent);
+CREATE INDEX by_series ON blocks (kind_key, series);
+CREATE INDEX by_model ON blocks (model_digest);
+CREATE INDEX by_use ON blocks (used_at, end_position DESC);
+CREATE TABLE total (size_bytes INTEGER);
+INSERT INTO total VALUES (0);
+CREATE TRIGGER added AFTER INSERT ON blocks BEGIN UPDATE total SET size_bytes = size_bytes + new.size_bytes; END;
+CREATE TRIGGER removed AFTER DELETE ON blocks BEGIN UPDATE total SET size_bytes = size_bytes - old.size_bytes; END;
+"""
+_ENTRY = "serial, kind, end_position, digest, parent, with_state, first_layer, end_layer, size_bytes, series, used_at"
+_NAMED = "kind_key = ? AND digest = ? AND with_state = ?"
+_IS_LEAF = """(with_state OR NOT EXISTS (
+    SELECT 1 FROM blocks AS child INDEXED BY by_parent WHERE child.kind_key = blocks.kind_key
+    AND child.parent = blocks.digest AND child.first_layer < blocks.end_layer AND child.end_layer > blocks.first_layer))"""
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class BlockEntry:
+    """A stored block with consecutive layers. A block may have several entries."""
+
+    serial: int
+    """Grows with each entry of a store, also when its index is replaced. Below 2**63."""
+    kind: CacheKind
+    name: BlockName
+    first_layer: int
+    end_layer: int
+    size_bytes: int
+    series: str
+    used_at: float
+
+    @property
+    def layers(self) -> range:
+        return range(self.first_layer, self.end_layer)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelUsage:
+    model_id: ModelId
+    size_bytes: int
+    blocks: int
+    """Without the snapshots."""
+    snapshots: int
+    used_at: float
+
+
+class DamagedIndex(sqlite3.DatabaseError):
+    """A row has values that no store writes. SQLite has no checksums."""
+
+
+def is_damage(error: Exception) -> bool:
+    """Whether the index must be replaced, as opposed to a disk that is full or an index that is busy."""
+    if isinstance(error, OSError):
+        return False
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF  # none: text that is not UTF-8
+    return code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT}
+
+
+def create_tables(connection: sqlite3.Connection, last_serial: int) -> None:
+    connection.executescript(f"BEGIN; {_SCHEMA}")
+    connection.execute("INSERT INTO sqlite_sequence VALUES ('blocks', ?)", (last_serial,))
+    connection.execute("COMMIT")
+
+
+def gaps(layers: range, stored: Iterable[range]) -> list[range]:
+    """The runs of `layers` that no range of `stored` has."""
+    found: list[range] = []
+    start = layers.start
+    for each in sorted(stored, key=lambda each: each.start):
+        found.append(range(start, min(each.start, layers.stop)))
+        start = max(start, each.stop)
+    return [gap for gap in (*found, range(start, layers.stop)) if gap]
+
+
+class Index:
+    """The queries of one transaction."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self.removed: list[int] = []
+        """Serials whose files are to be deleted after the commit."""
+
+    def find(self, kind: CacheKind, name: BlockName) -> list[BlockEntry]:
+        return self._entries(_NAMED, _key(kind), name.digest, name.with_state)
+
+    def missing(self, kind: CacheKind, name: BlockName, layers: range) -> list[range]:
+        return gaps(layers, (entry.layers for entry in self.find(kind, name)))
+
+    def ends(self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool) -> list[int]:
+        query = "SELECT end_position, with_state, digest, first_layer, end_layer FROM blocks WHERE kind_key = ? AND parent = ?"
+        key, length = _key(kind), len(names.tokens)
+        found: list[int] = []
+        parent = b""
+        for start in range(0, length, BLOCK_TOKENS):
+            full = start + BLOCK_TOKENS
+            rows = self._rows(tuple[int, bool, bytes, int, int], query, key, parent)
+            digests = {
+                end: names.name(end).digest for end in {row[0] for row in rows} if start < end <= min(full, length)
+            }
+            stored: dict[tuple[int, bool], list[range]] = {}
+            for end, has_state, digest, first_layer, end_layer in rows:
+                if digests.get(end) == digest:
+                    stored.setdefault((end, has_state), []).append(range(first_layer, end_layer))
+            whole = {each for each, ranges in stored.items() if not gaps(layers, ranges)}
+            found += sorted(end for end, has_state in whole if has_state == with_state)
+            if (full, False) not in whole:
+                break
+            parent = digests[full]
+        return found
+
+    def entries(self, model_digest: str, layers: range, after: int, most: int) -> list[BlockEntry]:
+        where = "model_digest = ? AND serial > ? AND first_layer < ? AND end_layer > ? ORDER BY serial LIMIT ?"
+        return self._entries(where, model_digest, after, layers.stop, layers.start, most)
+
+    def usage(self) -> list[ModelUsage]:
+        query = """SELECT model_id, SUM(size_bytes), COUNT(DISTINCT CASE WHEN NOT with_state THEN digest END),
+            COUNT(DISTINCT CASE WHEN with_state THEN digest END), MAX(used_at) FROM blocks GROUP BY model_id"""
+        return [ModelUsage(*row) for row in self._rows(tuple[ModelId, int, int, int, float], query)]
+
+    def models(self) -> list[tuple[ModelId, str]]:
+        return self._rows(tuple[ModelId, str], "SELECT DISTINCT model_id, model_digest FROM blocks")
+
+    def size_bytes(self) -> int:
+        if not (rows := self._rows(tuple[int], "SELECT size_bytes FROM total")):
+            raise DamagedIndex("the total is missing")
+        return rows[0][0]
+
+    def serials(self) -> set[int]:
+        return {serial for (serial,) in self._connection.execute("SELECT serial FROM blocks")}
+
+    def add(self, block: Block, now: float) -> int:
+        """Returns the entry's serial."""
+        kind, name, layers = block.kind, block.name, block.layers
+        of_kind = (_key(kind), msgspec.json.encode(kind), kind.model_id, kind.model_digest)
+        of_name = (name.end, name.digest, name.parent, name.with_state)
+        row = (*of_kind, *of_name, layers.start, layers.stop, block.size_bytes, block.series, now)
+        serial = self._connection.execute("INSERT INTO blocks VALUES (NULL,?,?,?,?,?,?,?,?,?,?,?,?,?)", row).lastrowid
+        assert serial is not None
+        return serial
+
+    def touch(self, kind: CacheKind, names: Iterable[BlockName], now: float) -> None:
+        key = _key(kind)
+        rows = ((now, key, name.digest, name.with_state) for name in names)
+        self._connection.executemany(f"UPDATE blocks SET used_at = ? WHERE {_NAMED}", rows)  # noqa: S608 - constants
+
+    def share(self, block: Block) -> None:
+        """Take the stored block out of its series if `block` is not of that series: it is needed for longer."""
+        query = f"UPDATE blocks SET series = '' WHERE {_NAMED} AND series NOT IN ('', ?)"  # noqa: S608 - constants
+        self._connection.execute(query, (_key(block.kind), block.name.digest, block.name.with_state, block.series))
+
+    def remove(self, serials: Iterable[int]) -> None:
+        for serial in serials:
+            self._connection.execute("DELETE FROM blocks WHERE serial = ?", (serial,))
+            self.removed.append(serial)
+
+    def remove_model(self, model_id: ModelId | None, model_digest: str | None) -> None:
+        """None stands for any."""
+        query = (
+            "SELECT serial FROM blocks WHERE model_id = IFNULL(?, model_id) AND model_digest = IFNULL(?, model_digest)"
+        )
+        self.remove(serial for (serial,) in self._rows(tuple[int], query, model_id, model_digest))
+
+    def shorten_series(self, block: Block) -> None:
+        """Remove the snapshots that `block` makes needless."""
+        if not block.series:
+            return
+        newer = Counter(block.layers)
+        where = "kind_key = ? AND series = ? AND digest != ? ORDER BY serial DESC"
+        for entry in self._entries(where, _key(block.kind), block.series, block.name.digest):
+            if all(newer[layer] >= SERIES_LENGTH for layer in entry.layers):
+                self.remove([entry.serial])
+            newer.update(entry.layers)
+
+    def make_room(self, block: Block, capacity_bytes: int) -> bool:
+        """Evict until `block` fits. Roll back if it does not.
+
+        A block evicts none of its own chain, and nothing if its parent is missing. So a chain that is larger than the store
+        keeps its beginning.
+        """
+        self.shorten_series(block)
+        limit_bytes = capacity_bytes - block.size_bytes
+        if self.size_bytes() <= limit_bytes:
+            return True
+        parents = self._entries(_NAMED, _key(block.kind), block.name.parent, 0)
+        is_orphan = block.name.parent and gaps(block.layers, (each.layers for each in parents)) == [block.layers]
+        return limit_bytes >= 0 and not is_orphan and self.shrink(limit_bytes, spared=block)
+
+    def shrink(self, limit_bytes: int, spared: Block | None = None) -> bool:
+        """Evict down to `limit_bytes`, but not the chain of `spared`. False if that is not enough."""
+        leaves = self._leaves(spared)
+        while self.size_bytes() > limit_bytes:
+            if (leaf := next(leaves, None)) is None:
+                return False
+            self.remove([leaf.serial])
+        return True
+
+    def expire(self, now: float, max_age_seconds: float) -> None:
+        self._connection.execute(
+            "UPDATE blocks SET used_at = ? WHERE used_at > ?", (now, now)
+        )  # the clock was set back
+        for leaf in self._leaves(None) if max_age_seconds else ():
+            if leaf.used_at >= now - max_age_seconds:
+                break
+            self.remove([leaf.serial])
+
+    def _leaves(self, spared: Block | None) -> Iterator[BlockEntry]:
+        """Leaves, the least recently used first. The caller removes each one before it takes the next."""
+        allowed = f"NOT (kind_key = ? AND digest IN (?, ?)) AND {_IS_LEAF}"
+        chain = (_key(spared.kind), spared.name.parent, spared.name.digest) if spared else (b"", b"", b"")
+        seen: set[int] = set()
+        while leaves := self._entries(f"{allowed} ORDER BY used_at, end_position DESC LIMIT 1", *chain):
+            while leaves:  # a parent that is no younger is next; a search for each would take quadratic time
+                leaf = leaves[0]
+                if leaf.serial in seen:
+                    raise DamagedIndex("a removed block is still listed")
+                seen.add(leaf.serial)
+                yield leaf
+                parent = (_key(leaf.kind), leaf.name.parent, False)
+                leaves = self._entries(f"{_NAMED} AND +used_at <= ? AND {allowed}", *parent, leaf.used_at, *chain)
+
+    def _entries(self, where: str, *values: object) -> list[BlockEntry]:
+        query = f"SELECT {_ENTRY} FROM blocks WHERE {where}"  # noqa: S608 - constants
+        rows = self._rows(tuple[int, bytes, int, bytes, bytes, bool, int, int, int, str, float], query, *values)
+        return [BlockEntry(row[0], _kind(row[1]), BlockName(*row[2:6]), *row[6:]) for row in rows]
+
+    def _rows(self, row_type: type[_T], query: str, *values: object) -> list[_T]:
+        try:
+            return [msgspec.convert(row, row_type, strict=False) for row in self._connection.execute(query, values)]
+        except msgspec.ValidationError as error:
+            raise DamagedIndex(str(error)) from error
+
+
+@lru_cache(maxsize=64)
+def _key(kind: CacheKind) -> bytes:
+    return hashlib.sha256(msgspec.json.encode(kind)).digest()[:16]
+
+
+@lru_cache(maxsize=64)
+def _kind(encoded: bytes) -> CacheKind:
+    try:
+        return msgspec.json.decode(encoded, type=CacheKind)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DamagedIndex(str(error)) from error

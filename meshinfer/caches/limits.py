@@ -1,0 +1,28 @@
+"""How much a node's prefix cache may keep on disk, and for how long. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+GIB = 1024**3
+MAX_AGE_SECONDS = 7 * 24 * 3600.0
+"""A conversation survives a weekend or a short trip. Raising it keeps what reveals a conversation for longer."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheLimits:
+    enabled: bool = True
+    max_bytes: int = 0
+    """0: `default_max_bytes`."""
+    max_age_seconds: float = MAX_AGE_SECONDS
+    """Counted from a block's last use. 0: no limit."""
+
+
+def default_max_bytes(disk_bytes: int) -> int:
+    """A tenth of the disk. The bound of 50 GiB holds 400,000 tokens of a whole 8B model."""
+    return min(disk_bytes // 10, 50 * GIB)
+
+
+def reserve_bytes(disk_bytes: int) -> int:
+    """The free space that the cache leaves to other programs."""
+    return min(max(disk_bytes // 50, GIB), 10 * GIB)

@@ -1,0 +1,314 @@
+"""A node's prefix cache on disk: its own blocks and its replicas of other nodes' blocks.
+
+The agent and all its runners open the same directory (`storage.py`). The index (`index.py`) lists what is stored, and only a read
+verifies it (`block_file.py`). A file is written under a temporary name, and gets its name in the transaction that lists it. So a
+crash leaves at most a file that is not listed, which `expire` deletes.
+
+A cache is never needed. So a disk that is full, broken or missing makes a store look empty or full, and no method raises for it.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import secrets
+import sqlite3
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from meshinfer.base.ids import ModelId
+from meshinfer.caches import block_file
+from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.index import BlockEntry, Index, ModelUsage, is_damage
+from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
+from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, Storage
+
+__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage"]
+
+log = logging.getLogger(__name__)
+
+WRITE_WAIT_MS = 5000
+"""How long a change waits for another writer of the index. Raising it stalls writers for longer behind a stopped process."""
+READ_WAIT_MS = 20
+"""A reader waits only while another process recovers the index after a crash. Raising it can delay a token."""
+
+_PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EBUSY)
+"""Errors of a read that say nothing about the file."""
+
+
+class BlockStore:
+    """Safe across threads, processes and crashes. Methods block; `limits`, `has` and `ends` never wait for a writer.
+
+    Nothing is created before the first `put` or `set_limits`. Without a `directory`, the store is in memory, for simulations.
+    """
+
+    def __init__(self, directory: Path | None, clock: Callable[[], float] = time.time) -> None:
+        self.directory = directory
+        self._clock = clock
+        self._storage: Storage = MemoryStorage() if directory is None else DiskStorage(directory)
+        self._has_warned = False
+
+    @property
+    def limits(self) -> CacheLimits:
+        with self._tolerant():
+            return self._storage.limits()
+        return CacheLimits(enabled=False)
+
+    def set_limits(self, limits: CacheLimits) -> None:
+        """Set the limits for all processes, and delete what exceeds them: everything, if the cache is off."""
+        if not limits.enabled:
+            self.clear()
+        with self._tolerant():
+            self._storage.set_limits(limits)
+        self.expire()
+
+    @property
+    def max_bytes(self) -> int:
+        """The size limit, with the default filled in. 0 if the cache is off."""
+        with self._tolerant():
+            limits = self._storage.limits()
+            return (limits.max_bytes or default_max_bytes(self._storage.space()[0])) if limits.enabled else 0
+        return 0
+
+    @property
+    def size_bytes(self) -> int:
+        with self._tolerant(), self._reading() as index:
+            return index.size_bytes()
+        return 0
+
+    def capacity_bytes(self) -> int:
+        """The size to which the store can grow now: `max_bytes`, or less on a disk that is nearly full."""
+        with self._tolerant():
+            disk_bytes, free_bytes = self._storage.space()
+            return max(0, min(self.max_bytes, self.size_bytes + free_bytes - reserve_bytes(disk_bytes)))
+        return 0
+
+    def put(self, block: Block) -> bool:
+        """Store the layers of `block` that are missing. False if the cache is off or has no room.
+
+        Put a chain in its order: a block whose parent is missing evicts nothing, so a full store refuses it.
+        """
+        with self._tolerant():
+            if (generation := self._storage.writable()) is None:
+                return False
+            with self._writing(generation) as index:
+                index.touch(block.kind, [block.name], self._clock())
+                index.share(block)
+                missing = index.missing(block.kind, block.name, block.layers)
+            return all(self._add(generation, _cut(block, layers)) for layers in missing)
+        return False
+
+    def has(self, kind: CacheKind, name: BlockName, layers: range) -> bool:
+        with self._tolerant(), self._reading() as index:
+            return not index.missing(kind, name, layers)
+        return False
+
+    def ends(self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool) -> list[int]:
+        """The ascending positions to which a whole chain of this input is listed for all `layers`.
+
+        The last block of a chain may be partial, and has a state exactly if `with_state`.
+        """
+        with self._tolerant(), self._reading() as index:
+            return index.ends(kind, layers, names, with_state=with_state)
+        return []
+
+    def read(self, kind: CacheKind, name: BlockName, layers: range) -> Block | None:
+        """The verified payloads of `layers`, gathered from blocks of any cuts. Deletes a damaged file. See `touch`."""
+        with self._tolerant():
+            generation = self._current()
+            with self._reading(generation) as index:
+                entries = index.find(kind, name)
+            payloads: list[bytes] = []
+            series = ""
+            for entry in sorted(entries, key=lambda entry: entry.first_layer):
+                wanted = range(layers.start + len(payloads), min(entry.end_layer, layers.stop))
+                if wanted and wanted.start in entry.layers:
+                    payloads += self._payloads(generation, entry, kind, name, wanted)
+                    series = entry.series
+            if len(payloads) == len(layers):
+                return Block(kind, name, layers.start, payloads, series)
+        return None
+
+    def touch(self, kind: CacheKind, names: Sequence[BlockName]) -> None:
+        """Record a use, which delays the eviction of these blocks."""
+        with self._tolerant(), self._writing() as index:
+            index.touch(kind, names, self._clock())
+
+    def drop(self, kind: CacheKind, name: BlockName) -> None:
+        with self._tolerant(), self._writing() as index:
+            index.remove(entry.serial for entry in index.find(kind, name))
+
+    def entries(self, model_digest: str, layers: range, *, after: int = 0, most: int = 1024) -> list[BlockEntry]:
+        """The first entries with a serial above `after` that overlap `layers`."""
+        with self._tolerant(), self._reading() as index:
+            return index.entries(model_digest, layers, after, most)
+        return []
+
+    def usage(self) -> list[ModelUsage]:
+        with self._tolerant(), self._reading() as index:
+            return index.usage()
+        return []
+
+    def models(self) -> list[tuple[ModelId, str]]:
+        """The ids and digests of the models that have blocks."""
+        with self._tolerant(), self._reading() as index:
+            return index.models()
+        return []
+
+    def clear(self, model_id: ModelId | None = None, model_digest: str | None = None) -> int:
+        """Delete all blocks, those of a model, or those of one version of it. Returns the freed bytes."""
+        freed_bytes = 0
+        with self._tolerant():
+            generation = self._current()
+            with self._writing(generation) as index:
+                before_bytes = index.size_bytes()
+                index.remove_model(model_id, model_digest)
+                removed_bytes = before_bytes - index.size_bytes()
+                self._sweep(generation, index, is_thorough=model_id is None)
+            freed_bytes = removed_bytes
+            with generation.connection() as connection:
+                connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the blocks' names
+        with self._tolerant():
+            self._storage.sweep()
+        return freed_bytes
+
+    def release(self, size_bytes: int) -> int:
+        """Evict about `size_bytes`, because something else needs the disk. Returns the freed bytes."""
+        with self._tolerant(), self._writing() as index:
+            before_bytes = index.size_bytes()
+            index.shrink(before_bytes - size_bytes)
+            return before_bytes - index.size_bytes()
+        return 0
+
+    def expire(self) -> None:
+        """Delete what is too old, what exceeds the capacity, and what a crash has left."""
+        with self._tolerant():
+            generation, limits, capacity_bytes = self._current(), self._storage.limits(), self.capacity_bytes()
+            with self._writing(generation) as index:
+                self._sweep(generation, index, is_thorough=False)
+                index.expire(self._clock(), limits.max_age_seconds)
+                index.shrink(capacity_bytes)
+        with self._tolerant():
+            self._storage.sweep()
+
+    def close(self) -> None:
+        """Close the index. A later call opens it again."""
+        self._storage.close()
+
+    def tamper(self, entry: BlockEntry, change: Callable[[bytes], bytes | None]) -> None:
+        """Inject a fault: replace the content of an entry's file, or lose the file if `change` returns None."""
+        generation, name = self._current(), _file_name(entry.serial)
+        with suppress(FileNotFoundError):
+            with generation.open(name) as (read, size_bytes):
+                content = change(read(0, size_bytes))
+            generation.remove(name)
+            if content is not None:
+                generation.write(name, [content])
+
+    def _add(self, generation: Generation, block: Block) -> bool:
+        capacity_bytes = self.capacity_bytes()
+        with self._writing(generation) as index:  # before the file takes its space
+            if not index.make_room(block, capacity_bytes):
+                raise _Unavailable
+        temporary = f"{secrets.token_hex(8)}.tmp"
+        try:
+            generation.write(temporary, block_file.encode(block))
+            with self._writing(generation) as index:
+                if self._storage.current() is not generation:  # switched off meanwhile
+                    raise _Unavailable
+                if index.missing(block.kind, block.name, block.layers):  # another writer may have been faster
+                    if not index.make_room(block, capacity_bytes):
+                        raise _Unavailable
+                    generation.rename(temporary, _file_name(index.add(block, self._clock())))
+        finally:
+            generation.remove(temporary)
+        return True
+
+    def _payloads(
+        self, generation: Generation, entry: BlockEntry, kind: CacheKind, name: BlockName, wanted: range
+    ) -> list[bytes]:
+        """Empty if the entry's file is damaged or missing."""
+        payloads = None
+        try:
+            with generation.open(_file_name(entry.serial)) as (read, size_bytes):
+                payloads = block_file.decode(read, size_bytes, kind, name, entry.layers, wanted)
+        except OSError as error:
+            if error.errno in _PASSING:
+                raise
+        if payloads is None:
+            log.info("a cached block of %s is damaged or gone, and will be computed again", kind.model_id)
+            with self._writing(generation) as index:
+                index.remove([entry.serial])
+        return payloads or []
+
+    def _sweep(self, generation: Generation, index: Index, *, is_thorough: bool) -> None:
+        """Delete files without an entry and entries without a file. `is_thorough`: also files that are being written."""
+        listed = {_file_name(serial): serial for serial in index.serials()}
+        present, removed = set(generation.names()), set(map(_file_name, index.removed))
+        index.remove(serial for name, serial in listed.items() if name not in present)
+        for name in present - listed.keys() - removed:
+            with suppress(OSError):
+                if is_thorough or not name.endswith(".tmp") or generation.is_abandoned(name):
+                    generation.remove(name)
+
+    def _current(self) -> Generation:
+        if (generation := self._storage.current()) is None:
+            raise _Unavailable
+        return generation
+
+    @contextmanager
+    def _reading(self, generation: Generation | None = None) -> Generator[Index]:
+        with _transaction(generation or self._current(), READ_WAIT_MS, "BEGIN") as index:
+            yield index
+
+    @contextmanager
+    def _writing(self, generation: Generation | None = None) -> Generator[Index]:
+        generation = generation or self._current()
+        with _transaction(generation, WRITE_WAIT_MS, "BEGIN IMMEDIATE") as index:
+            yield index
+        for serial in index.removed:
+            with suppress(OSError):  # the next sweep tries again
+                generation.remove(_file_name(serial))
+
+    @contextmanager
+    def _tolerant(self) -> Generator[None]:
+        """Skip the rest of the `with` block if the store is unavailable. Warns once."""
+        try:
+            yield
+        except _Unavailable:
+            pass
+        except (OSError, sqlite3.Error) as error:
+            level = logging.DEBUG if self._has_warned else logging.WARNING
+            log.log(level, "cannot use the prefix cache in %s: %s; prompts are computed again", self.directory, error)
+            self._has_warned = True
+
+
+class _Unavailable(Exception):
+    """The store is off, empty or full."""
+
+
+@contextmanager
+def _transaction(generation: Generation, wait_ms: int, begin: str) -> Generator[Index]:
+    try:
+        with generation.connection() as connection:
+            connection.execute(f"PRAGMA busy_timeout = {wait_ms}")
+            connection.execute("PRAGMA synchronous = NORMAL")  # a power cut may lose the last changes
+            connection.execute("PRAGMA secure_delete = ON")  # a block's name can confirm a guess of its text
+            connection.execute(begin)
+            with connection:  # commits or rolls back
+                yield Index(connection)
+    except sqlite3.Error as error:
+        generation.is_damaged |= is_damage(error)
+        raise
+
+
+def _cut(block: Block, layers: range) -> Block:
+    payloads = block.payloads[layers.start - block.first_layer : layers.stop - block.first_layer]
+    return replace(block, first_layer=layers.start, payloads=payloads)
+
+
+def _file_name(serial: int) -> str:
+    return f"{serial}.kv"
