@@ -62,6 +62,7 @@ from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Seat
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.runner_control import (
     AgentMessage,
+    ClearCache,
     ConnectionTaken,
     DialChannel,
     ExpectChannel,
@@ -226,7 +227,7 @@ class _AgentMessages:
                     self._channels.dial(message)
                 case Rebind():
                     self._channels.rebind(message)
-                case OriginGone():
+                case OriginGone() | ClearCache():
                     self._mailbox.put(message)
                 case TakeConnection():
                     if connection := self._agent.take_connection():

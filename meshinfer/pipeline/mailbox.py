@@ -2,7 +2,7 @@
 
 It has two queues, called lanes:
 
-    seats     steps and answers from neighbours, channels that opened or broke, `Rebind` and `OriginGone` from the agent
+    seats     steps and answers from neighbours, channels that opened or broke, messages from the agent
     origins   records from origins, the end of their channels, and grammars that are ready for sessions
 
 They are separate because the first stage, in the middle of a step, must find the step's answer behind any number of
@@ -23,7 +23,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.grammars import GrammarPrepared
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.messages import ChannelRole
-from meshinfer.wire.runner_control import OriginGone, Rebind
+from meshinfer.wire.runner_control import ClearCache, OriginGone, Rebind
 
 SEATS_LANE_FRAMES = 4
 """About as many steps are in flight as keep all stages at work, so few ever wait here. Prefill activations are large:
@@ -57,7 +57,7 @@ class Broken:
     """The seat was dialled and nothing came back."""
 
 
-Mail = Opened | Arrived | Broken | Rebind | OriginGone | GrammarPrepared
+Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GrammarPrepared
 
 
 class Mailbox:
@@ -105,7 +105,7 @@ class Mailbox:
 
 def _is_for_origins_lane(mail: Mail) -> bool:
     match mail:
-        case Opened() | Rebind() | OriginGone():
+        case Opened() | Rebind() | OriginGone() | ClearCache():
             return False
         case GrammarPrepared():
             return True

@@ -101,6 +101,8 @@ class Trace:
     """Its KV cache may be written to disk."""
     written: int = 0
     """So many of `tokens` have not changed since `pipeline.block_writer` handled them."""
+    is_cleared: bool = False
+    """A user has cleared the prefix cache while it ran."""
 
     def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
         """Add those that it wants."""
@@ -262,6 +264,8 @@ class SessionTable(Generic[_Cache]):
 
     def keep_one(self, trace: Trace, caches: _Cache, *, is_interrupted: bool = False) -> None:
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
+        if trace.is_cleared and not is_interrupted:
+            return
         kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted, trace.snapshots)
         for other in () if is_interrupted else self._kept:
             if other.usable_length(kept.tokens) == len(kept.tokens):  # the new ones would add nothing
@@ -358,6 +362,12 @@ class SessionTable(Generic[_Cache]):
     def forget(self, caches: _Cache) -> None:
         """Remove the entry whose caches the engine has lost."""
         self._kept[:] = [kept for kept in self._kept if kept.caches is not caches]
+
+    def forget_all(self) -> None:
+        """Empty the prefix cache. The sessions that run now add nothing to it."""
+        self._kept.clear()
+        for trace in self._running.values():
+            trace.is_cleared = True
 
     def _free(self, growing: int = 0, step_tokens: int = 0) -> tuple[int, int]:
         """The slots and tokens that the running sessions leave, after a step as in `evict_to_fit`."""

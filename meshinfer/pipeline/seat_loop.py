@@ -58,7 +58,16 @@ from meshinfer.wire.records import (
     SessionFailed,
     UseGrammar,
 )
-from meshinfer.wire.runner_control import ChannelLost, Linked, LinkSample, LoadSeat, OriginGone, Rebind, RunnerMessage
+from meshinfer.wire.runner_control import (
+    ChannelLost,
+    ClearCache,
+    Linked,
+    LinkSample,
+    LoadSeat,
+    OriginGone,
+    Rebind,
+    RunnerMessage,
+)
 from meshinfer.wire.steps import StepAnswer, StepControl
 
 log = logging.getLogger(__name__)
@@ -256,6 +265,8 @@ class SeatLoop:
             case OriginGone(certificate_der):
                 if (origin := self._origin_channels.get(fingerprint(certificate_der))) is not None:
                     origin.end("its node has vanished")
+            case ClearCache():
+                self._stepper.sessions.forget_all()
             case GrammarPrepared():
                 if self._last_stage is not None:
                     self._last_stage.prepared(mail)

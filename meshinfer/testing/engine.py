@@ -48,6 +48,7 @@ from meshinfer.wire.records import (
 )
 from meshinfer.wire.runner_control import (
     AgentMessage,
+    ClearCache,
     DialChannel,
     ExpectChannel,
     FilesStored,
@@ -288,7 +289,7 @@ class FakeRunner:
         match message:
             case ExpectChannel(token=token):
                 self.expected.add(token)
-            case OriginGone():
+            case OriginGone() | ClearCache():
                 self._mailbox.put(message)
             case StopRunner():
                 self.die("stopped")

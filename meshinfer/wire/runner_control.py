@@ -115,6 +115,11 @@ class OriginGone:
 
 
 @dataclass(frozen=True, slots=True)
+class ClearCache:
+    """Empty the prefix cache in memory. Running sessions continue, and their caches are not kept."""
+
+
+@dataclass(frozen=True, slots=True)
 class FilesStored:
     """All files of the seat are on this node. Until then, some of its tensors may still arrive."""
 
@@ -139,6 +144,7 @@ AgentMessage = (
     | OriginGone
     | StopRunner
     | TakeConnection
+    | ClearCache
 )
 
 # --- runner → agent -----------------------------------------------------------------------------
@@ -269,7 +275,16 @@ RunnerMessage = (
 )
 
 AGENT_MESSAGES = Registry(
-    LoadSeat, FilesStored, ExpectChannel, DialChannel, Rebind, OriginGone, StopRunner, TakeConnection, PrepareEngine
+    LoadSeat,
+    FilesStored,
+    ExpectChannel,
+    DialChannel,
+    Rebind,
+    OriginGone,
+    StopRunner,
+    TakeConnection,
+    PrepareEngine,
+    ClearCache,
 )
 RUNNER_MESSAGES = Registry(
     Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken

@@ -46,11 +46,13 @@ from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, offload_second
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import RAM_POOL
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     ChannelLost,
+    ClearCache,
     FilesStored,
     Heartbeat,
     Linked,
@@ -458,6 +460,18 @@ class SeatRunners:
         log.info("seat %s: ending the sessions of an origin that has vanished", held.key)
         with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             await held.runner.send(OriginGone(certificate_der))
+
+    def clear_caches(self, model_id: str) -> None:
+        """Have the runners of a model, or of `ALL_MODELS`, empty their prefix caches in memory."""
+
+        async def tell(runner: Runner) -> None:
+            with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                await runner.send(ClearCache())
+
+        for held in self._held.values():
+            # A runner that has not got its seat yet has no cache, and must get the seat first.
+            if self._nursery and not held.loads and model_id in {ALL_MODELS, held.placement.model_id}:
+                self._nursery.start_soon(tell, held.runner)  # not awaited: the socket of a frozen runner may be full
 
     # --- the spare runner -----------------------------------------------------------------------
 
