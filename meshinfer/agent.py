@@ -30,6 +30,7 @@ from meshinfer.base.errors import FileInUse, MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
+from meshinfer.caches.store import BlockStore, open_store
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard, build_version
@@ -175,6 +176,7 @@ async def run_agent(
         models_home = further.main_home if further else settings.home
         store = ModelStore(settings.models_path, models_home)
         parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
+        blocks = await trio.to_thread.run_sync(open_store, models_home, settings.cache_limits)
         transfers = Transfers()
         shared_port = SharedPort()
         transport = Libp2pTransport(
@@ -188,7 +190,7 @@ async def run_agent(
             shared_port,
         )
         card = _first_card(transport.node_id, name, settings, machine, store, parts)
-        card = replace(card, main_node_id=further.main_node_id if further else "")
+        card = replace(card, main_node_id=further.main_node_id if further else "", stores_cache=blocks.limits.enabled)
         if settings.trust_lan:
             card = replace(card, mlx_channels=await trio.to_thread.run_sync(mlx_channels))
         own_card = OwnCard(card, settings.home)
@@ -219,6 +221,7 @@ async def run_agent(
             join_code,
             transfers,
             warnings,
+            blocks,
         )
         this_node, runners = serving.this_node, serving.seats.runners
         memory = UsableMemory(
@@ -391,6 +394,7 @@ def _make_serving(
     join_code: str | None,
     transfers: Transfers,
     warnings: RecentWarnings,
+    blocks: BlockStore,
 ) -> tuple[Serving, ServingBackend, ModelFiles, Spreading]:
     def part_info(model_id: ModelId) -> ModelInfo | None:
         part = parts.find(model_id)
@@ -428,6 +432,7 @@ def _make_serving(
         open_channel=open_channel,
         origin_certificate_der=certificate.der,
         shared_port=shared_port,
+        block_store=blocks,
     )
     serving = Serving.of(this_node)
 

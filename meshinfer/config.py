@@ -11,6 +11,7 @@ from typing import Literal
 import platformdirs
 
 from meshinfer.base.ids import ModelId
+from meshinfer.caches.limits import MAX_AGE_SECONDS, CacheLimits
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.host import runner_overhead_bytes
 
@@ -115,6 +116,14 @@ class Settings:
     stay_awake: bool = field(default=True, kw_only=True)
     """Prevent idle sleep while this node serves a request, loads a model or transfers its files. A closed lid still suspends it."""
 
+    # --- the prefix cache on disk ---
+    disk_cache: bool = field(default=True, kw_only=True)
+    """Keep the prefix cache, and replicas of other nodes' caches, on this node's disk. Off deletes what is stored."""
+    disk_cache_bytes: int = field(default=0, kw_only=True)
+    """Its size limit. 0: a tenth of the disk, at most 50 GiB."""
+    disk_cache_seconds: float = field(default=MAX_AGE_SECONDS, kw_only=True)
+    """A block is deleted after this time without a use. 0: never."""
+
     # --- placement ---
     context_tokens: int = 4096
     """Tokens of KV cache that a model reserves at first for each concurrent session. The pool grows when a conversation needs
@@ -162,6 +171,10 @@ class Settings:
     def models_path(self) -> Path:
         """The directory of the model store."""
         return self.models_dir or self.home / "models"
+
+    @property
+    def cache_limits(self) -> CacheLimits:
+        return CacheLimits(self.disk_cache, self.disk_cache_bytes, self.disk_cache_seconds)
 
     @property
     def channel_host(self) -> str:

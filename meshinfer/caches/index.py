@@ -7,6 +7,7 @@ its layers continues. So a chain shrinks from its end, and a beginning stays for
 from __future__ import annotations
 
 import hashlib
+import math
 import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -173,7 +174,7 @@ class Index:
     def touch(self, kind: CacheKind, names: Iterable[BlockName], now: float) -> None:
         key = _key(kind)
         rows = ((now, key, name.digest, name.with_state) for name in names)
-        self._connection.executemany(f"UPDATE blocks SET used_at = ? WHERE {_NAMED}", rows)  # noqa: S608 - constants
+        self._connection.executemany(f"UPDATE blocks SET used_at = MAX(used_at, ?) WHERE {_NAMED}", rows)  # noqa: S608 - constants
 
     def share(self, block: Block) -> None:
         """Take the stored block out of its series if `block` is not of that series: it is needed for longer."""
@@ -196,15 +197,20 @@ class Index:
         """Remove the snapshots that `block` makes needless."""
         if not block.series:
             return
-        newer = Counter(block.layers)
-        where = "kind_key = ? AND series = ? AND digest != ? ORDER BY serial DESC"
-        for entry in self._entries(where, _key(block.kind), block.series, block.name.digest):
-            if all(newer[layer] >= SERIES_LENGTH for layer in entry.layers):
+        stored = self._entries("kind_key = ? AND series = ?", _key(block.kind), block.series)
+        for entry in stored:
+            later = {
+                (each.name.end, layer)
+                for each in (block, *stored)
+                if each.name.end > entry.name.end
+                for layer in each.layers
+            }
+            counts = Counter(layer for _, layer in later)
+            if all(counts[layer] >= SERIES_LENGTH for layer in entry.layers):
                 self.remove([entry.serial])
-            newer.update(entry.layers)
 
-    def make_room(self, block: Block, capacity_bytes: int) -> bool:
-        """Evict until `block` fits. Roll back if it does not.
+    def make_room(self, block: Block, capacity_bytes: int, used_at: float) -> bool:
+        """Evict blocks that were last used by `used_at` until `block` fits. Roll back if it does not.
 
         A block evicts none of its own chain, and nothing if its parent is missing. So a chain that is larger than the store
         keeps its beginning.
@@ -215,13 +221,13 @@ class Index:
             return True
         parents = self._entries(_NAMED, _key(block.kind), block.name.parent, 0)
         is_orphan = block.name.parent and gaps(block.layers, (each.layers for each in parents)) == [block.layers]
-        return limit_bytes >= 0 and not is_orphan and self.shrink(limit_bytes, spared=block)
+        return limit_bytes >= 0 and not is_orphan and self.shrink(limit_bytes, block, used_at)
 
-    def shrink(self, limit_bytes: int, spared: Block | None = None) -> bool:
-        """Evict down to `limit_bytes`, but not the chain of `spared`. False if that is not enough."""
+    def shrink(self, limit_bytes: int, spared: Block | None = None, used_at: float = math.inf) -> bool:
+        """Evict down to `limit_bytes`, but not the chain of `spared`, nor blocks used after `used_at`. False if that is not enough."""
         leaves = self._leaves(spared)
         while self.size_bytes() > limit_bytes:
-            if (leaf := next(leaves, None)) is None:
+            if (leaf := next(leaves, None)) is None or leaf.used_at > used_at:
                 return False
             self.remove([leaf.serial])
         return True

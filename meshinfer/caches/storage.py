@@ -1,9 +1,9 @@
 """Where a block store keeps its limits, its index and its files: in a directory, or in memory for simulations.
 
-    cache/
+    prefix-cache/
       CACHEDIR.TAG        backup programs skip the directory
       lock                held while `store.json` changes
-      store.json          the limits, and the name of the current generation
+      store.json          the limits, the times of clearing, and the name of the current generation
       v1-5f0c9a1e/        a generation: the format's version and a random name
         index.sqlite
         1767225600000001.kv   a block, named by its serial
@@ -25,7 +25,7 @@ import time
 import weakref
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -62,6 +62,16 @@ OpenFile = tuple[Callable[[int, int], bytes], int]
 """A function that reads by offset and length, and the file's size."""
 
 
+@dataclass(frozen=True, slots=True)
+class State:
+    """What outlives an index."""
+
+    limits: CacheLimits = field(default_factory=CacheLimits)
+    cleared_at: dict[str, float] = field(default_factory=dict[str, float])
+    """By model id. The empty id stands for all models."""
+    generation: str = ""
+
+
 class Generation(Protocol):
     """An index with its files. Methods raise OSError and sqlite3.Error."""
 
@@ -82,8 +92,9 @@ class Generation(Protocol):
 class Storage(Protocol):
     """Methods raise OSError and sqlite3.Error."""
 
-    def limits(self) -> CacheLimits: ...
-    def set_limits(self, limits: CacheLimits) -> None: ...
+    def state(self) -> State: ...
+    def update(self, change: Callable[[State], State]) -> None: ...
+    def exists(self) -> bool: ...
 
     def current(self) -> Generation | None:
         """Never waits for a lock, and creates nothing."""
@@ -104,33 +115,29 @@ class Storage(Protocol):
     def close(self) -> None: ...
 
 
-@dataclass(frozen=True, slots=True)
-class _State:
-    limits: CacheLimits = CacheLimits()  # noqa: RUF009 - frozen
-    generation: str = ""
-
-
 class DiskStorage:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._state_path = directory / "store.json"
-        self._known: tuple[object, _State, _DiskGeneration | None] = (None, _State(), None)
+        self._known: tuple[object, State, _DiskGeneration | None] = (None, State(), None)
         """The status of `store.json`, its content and its generation. One value, so that threads need no lock."""
 
-    def limits(self) -> CacheLimits:
-        return self._load()[0].limits
+    def state(self) -> State:
+        return self._load()[0]
 
-    def set_limits(self, limits: CacheLimits) -> None:
-        if self._state_path.exists() and self.limits() == limits:
-            return
+    def update(self, change: Callable[[State], State]) -> None:
         with self._locked():
-            self._save(_State(limits, self._load()[0].generation if limits.enabled else ""))
+            state = change(self.state())
+            self._save(state if state.limits.enabled else replace(state, generation=""))
+
+    def exists(self) -> bool:
+        return self._directory.is_dir()
 
     def current(self) -> Generation | None:
         return self._load()[1]
 
     def writable(self) -> Generation | None:
-        if not self.limits().enabled:
+        if not self.state().limits.enabled:
             return None
         if usable := self._usable():
             return usable
@@ -144,7 +151,7 @@ class DiskStorage:
         return self.current()
 
     def sweep(self) -> None:
-        if self._directory.is_dir():
+        if self.exists():
             with self._locked():
                 self._remove_generations(besides=self._usable())
 
@@ -162,17 +169,17 @@ class DiskStorage:
         generation = self._load()[1]
         return generation if generation and not generation.is_damaged and generation.index.is_file() else None
 
-    def _load(self) -> tuple[_State, _DiskGeneration | None]:
+    def _load(self) -> tuple[State, _DiskGeneration | None]:
         known_status, state, known = self._known
         try:
             status = status_of(self._state_path)
             if status == known_status:
                 return state, known
-            state = msgspec.json.decode(read_file(self._state_path), type=_State)
+            state = msgspec.json.decode(read_file(self._state_path), type=State)
         except FileNotFoundError:
-            status, state = None, _State()
+            status, state = None, State()
         except (msgspec.DecodeError, UnicodeDecodeError):  # it may have said "off"; the agent writes it again
-            status, state = None, _State(CacheLimits(enabled=False))
+            status, state = None, State(CacheLimits(enabled=False))
         match, path = _GENERATION.fullmatch(state.generation), self._directory / state.generation
         generation = known
         if known is None or known.directory != path:
@@ -181,7 +188,7 @@ class DiskStorage:
         self._known = (status, state, generation)
         return state, generation
 
-    def _save(self, state: _State) -> None:
+    def _save(self, state: State) -> None:
         write_atomically(self._state_path, msgspec.json.encode(state))
         self._known = (None, *self._known[1:])
 
@@ -273,22 +280,25 @@ class MemoryStorage:
 
     def __init__(self) -> None:
         self.is_damaged = False
-        self._limits = CacheLimits()
+        self._state = State(generation="memory")
         self._files: dict[str, bytes] = {}
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
 
-    def limits(self) -> CacheLimits:
-        return self._limits
+    def state(self) -> State:
+        return self._state
 
-    def set_limits(self, limits: CacheLimits) -> None:
-        self._limits = limits
+    def update(self, change: Callable[[State], State]) -> None:
+        self._state = change(self._state)
+
+    def exists(self) -> bool:
+        return True
 
     def current(self) -> Generation | None:
-        return self if self._limits.enabled and self._connection else None
+        return self if self._state.limits.enabled and self._connection else None
 
     def writable(self) -> Generation | None:
-        return self if self._limits.enabled else None
+        return self if self._state.limits.enabled else None
 
     def sweep(self) -> None: ...
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import secrets
 import sqlite3
 import time
@@ -24,9 +25,10 @@ from meshinfer.caches import block_file
 from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
 from meshinfer.caches.index import BlockEntry, Index, ModelUsage, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
-from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, Storage
+from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, State, Storage
+from meshinfer.system.files import remove_tree
 
-__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage"]
+__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage", "cache_directory", "open_store"]
 
 log = logging.getLogger(__name__)
 
@@ -47,29 +49,43 @@ class BlockStore:
 
     def __init__(self, directory: Path | None, clock: Callable[[], float] = time.time) -> None:
         self.directory = directory
-        self._clock = clock
+        self.clock = clock
         self._storage: Storage = MemoryStorage() if directory is None else DiskStorage(directory)
         self._has_warned = False
+
+    @classmethod
+    def switched_off(cls) -> BlockStore:
+        """A store that touches no disk and keeps nothing."""
+        store = cls(None)
+        store.set_limits(CacheLimits(enabled=False))
+        return store
+
+    @property
+    def generation(self) -> str:
+        """Changes when the index is replaced, and all entries are gone."""
+        with self._tolerant():
+            return self._storage.state().generation
+        return ""
 
     @property
     def limits(self) -> CacheLimits:
         with self._tolerant():
-            return self._storage.limits()
+            return self._storage.state().limits
         return CacheLimits(enabled=False)
 
     def set_limits(self, limits: CacheLimits) -> None:
         """Set the limits for all processes, and delete what exceeds them: everything, if the cache is off."""
-        if not limits.enabled:
-            self.clear()
+        if self.limits.enabled and not limits.enabled:
+            self.clear()  # first, because a full disk cannot record the limits
         with self._tolerant():
-            self._storage.set_limits(limits)
+            self._storage.update(lambda state: replace(state, limits=limits))
         self.expire()
 
     @property
     def max_bytes(self) -> int:
         """The size limit, with the default filled in. 0 if the cache is off."""
         with self._tolerant():
-            limits = self._storage.limits()
+            limits = self._storage.state().limits
             return (limits.max_bytes or default_max_bytes(self._storage.space()[0])) if limits.enabled else 0
         return 0
 
@@ -86,19 +102,28 @@ class BlockStore:
             return max(0, min(self.max_bytes, self.size_bytes + free_bytes - reserve_bytes(disk_bytes)))
         return 0
 
-    def put(self, block: Block) -> bool:
+    def put(self, block: Block, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
         """Store the layers of `block` that are missing. False if the cache is off or has no room.
 
         Put a chain in its order: a block whose parent is missing evicts nothing, so a full store refuses it.
+
+        Args:
+            block: is copied before this returns.
+            used_at: of a copy, the last use of its source. It evicts nothing that was used later, and is refused if the model
+                was cleared later.
+            cleared_at: what `cleared_at` returned when the block's session began. It is refused if the model was cleared since.
         """
         with self._tolerant():
+            last_cleared_at, now = self.cleared_at(block.kind.model_id), self.clock()
+            if cleared_at not in {None, last_cleared_at} or (used_at is not None and used_at < last_cleared_at <= now):
+                return False
             if (generation := self._storage.writable()) is None:
                 return False
             with self._writing(generation) as index:
-                index.touch(block.kind, [block.name], self._clock())
+                index.touch(block.kind, [block.name], self._time_of(used_at))
                 index.share(block)
                 missing = index.missing(block.kind, block.name, block.layers)
-            return all(self._add(generation, _cut(block, layers)) for layers in missing)
+            return all(self._add(generation, _cut(block, layers), used_at, last_cleared_at) for layers in missing)
         return False
 
     def has(self, kind: CacheKind, name: BlockName, layers: range) -> bool:
@@ -132,10 +157,10 @@ class BlockStore:
                 return Block(kind, name, layers.start, payloads, series)
         return None
 
-    def touch(self, kind: CacheKind, names: Sequence[BlockName]) -> None:
-        """Record a use, which delays the eviction of these blocks."""
+    def touch(self, kind: CacheKind, names: Sequence[BlockName], used_at: float | None = None) -> None:
+        """Record a use, by default now. It delays the eviction of these blocks."""
         with self._tolerant(), self._writing() as index:
-            index.touch(kind, names, self._clock())
+            index.touch(kind, names, self._time_of(used_at))
 
     def drop(self, kind: CacheKind, name: BlockName) -> None:
         with self._tolerant(), self._writing() as index:
@@ -158,9 +183,24 @@ class BlockStore:
             return index.models()
         return []
 
+    def cleared_at(self, model_id: ModelId) -> float:
+        """When this model or the whole store was last cleared. It grows with each `clear`, whatever the clock does. 0: never."""
+        with self._tolerant():
+            times = self._storage.state().cleared_at
+            return max(times.get("", 0.0), times.get(model_id, 0.0))
+        return 0.0
+
     def clear(self, model_id: ModelId | None = None, model_digest: str | None = None) -> int:
         """Delete all blocks, those of a model, or those of one version of it. Returns the freed bytes."""
+
+        def noted(state: State) -> State:
+            now = max(self.clock(), math.nextafter(max(state.cleared_at.values(), default=0.0), math.inf))
+            return replace(state, cleared_at={**state.cleared_at, model_id: now} if model_id else {"": now})
+
         freed_bytes = 0
+        with self._tolerant():
+            if model_digest is None and self._storage.exists():
+                self._storage.update(noted)  # first, so that no block in flight follows the deletion
         with self._tolerant():
             generation = self._current()
             with self._writing(generation) as index:
@@ -186,10 +226,10 @@ class BlockStore:
     def expire(self) -> None:
         """Delete what is too old, what exceeds the capacity, and what a crash has left."""
         with self._tolerant():
-            generation, limits, capacity_bytes = self._current(), self._storage.limits(), self.capacity_bytes()
+            generation, limits, capacity_bytes = self._current(), self._storage.state().limits, self.capacity_bytes()
             with self._writing(generation) as index:
                 self._sweep(generation, index, is_thorough=False)
-                index.expire(self._clock(), limits.max_age_seconds)
+                index.expire(self.clock(), limits.max_age_seconds)
                 index.shrink(capacity_bytes)
         with self._tolerant():
             self._storage.sweep()
@@ -208,21 +248,21 @@ class BlockStore:
             if content is not None:
                 generation.write(name, [content])
 
-    def _add(self, generation: Generation, block: Block) -> bool:
-        capacity_bytes = self.capacity_bytes()
+    def _add(self, generation: Generation, block: Block, used_at: float | None, cleared_at: float) -> bool:
+        capacity_bytes, evicts_until = self.capacity_bytes(), math.inf if used_at is None else used_at
         with self._writing(generation) as index:  # before the file takes its space
-            if not index.make_room(block, capacity_bytes):
+            if not index.make_room(block, capacity_bytes, evicts_until):
                 raise _Unavailable
         temporary = f"{secrets.token_hex(8)}.tmp"
         try:
             generation.write(temporary, block_file.encode(block))
             with self._writing(generation) as index:
-                if self._storage.current() is not generation:  # switched off meanwhile
-                    raise _Unavailable
+                if self._storage.current() is not generation or self.cleared_at(block.kind.model_id) != cleared_at:
+                    raise _Unavailable  # switched off or cleared meanwhile
                 if index.missing(block.kind, block.name, block.layers):  # another writer may have been faster
-                    if not index.make_room(block, capacity_bytes):
+                    if not index.make_room(block, capacity_bytes, evicts_until):
                         raise _Unavailable
-                    generation.rename(temporary, _file_name(index.add(block, self._clock())))
+                    generation.rename(temporary, _file_name(index.add(block, self._time_of(used_at))))
         finally:
             generation.remove(temporary)
         return True
@@ -254,6 +294,9 @@ class BlockStore:
                 if is_thorough or not name.endswith(".tmp") or generation.is_abandoned(name):
                     generation.remove(name)
 
+    def _time_of(self, used_at: float | None) -> float:
+        return self.clock() if used_at is None else min(used_at, self.clock())
+
     def _current(self) -> Generation:
         if (generation := self._storage.current()) is None:
             raise _Unavailable
@@ -284,6 +327,23 @@ class BlockStore:
             level = logging.DEBUG if self._has_warned else logging.WARNING
             log.log(level, "cannot use the prefix cache in %s: %s; prompts are computed again", self.directory, error)
             self._has_warned = True
+
+
+def cache_directory(home: Path) -> Path:
+    return home.absolute() / "prefix-cache"
+
+
+def open_store(home: Path, limits: CacheLimits) -> BlockStore:
+    """The store of an agent that starts with these settings. Blocks.
+
+    A node whose cache is off has no directory. Otherwise the switch stays as it was, because the mesh may have turned it off.
+    """
+    store = BlockStore(cache_directory(home))
+    store.set_limits(replace(limits, enabled=limits.enabled and store.limits.enabled))
+    if limits.enabled:
+        return store
+    remove_tree(cache_directory(home), ignore_errors=True)
+    return BlockStore.switched_off()
 
 
 class _Unavailable(Exception):

@@ -12,6 +12,7 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.models.forms import pinned_in
 from meshinfer.planning.model_card import ModelCard, with_draft
@@ -104,6 +105,8 @@ class ThisNode:
     blocked_paths: BlockedPaths = field(default_factory=BlockedPaths)
     shared_port: SharedPort = field(default_factory=SharedPort)
     """Runners whose channels may arrive at this agent's port."""
+    block_store: BlockStore = field(default_factory=BlockStore.switched_off)
+    """The prefix cache on disk. Its methods block, so call them `in_thread`."""
 
     async def seat_path(
         self,

@@ -26,6 +26,7 @@ from trio import TaskStatus
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.ticks import begin_ticks
 from meshinfer.base.units import MIB
+from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
@@ -36,7 +37,7 @@ from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.service import Serving
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.clocks import NodeClocks
+from meshinfer.testing.clocks import NodeClocks, shared_time
 from meshinfer.testing.engine import FakeFabric, FakeSpeed
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.network import SimNetwork, SimTransport
@@ -75,6 +76,11 @@ class SimNode:
     @property
     def node_id(self) -> NodeId:
         return self.transport.node_id
+
+    @property
+    def block_store(self) -> BlockStore:
+        """Its prefix cache on disk, which a restart keeps. `BlockStore.tamper` damages or loses a block."""
+        return self.serving.this_node.block_store
 
     def instances(self) -> tuple[Instance, ...]:
         with self.clocks.worn():
@@ -167,6 +173,9 @@ class Cluster:
         transport = self.network.add(name)
         others = self.live() or self.nodes
         seeds = others[0].transport.addresses() if others else ()
+        blocks = self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
+        limits = Settings(home=home, **self._settings).cache_limits
+        blocks.set_limits(replace(limits, enabled=limits.enabled and blocks.limits.enabled))
         card = replace(
             node_card(name, self._memory_bytes, holds=()),
             node_id=transport.node_id,
@@ -176,6 +185,7 @@ class Cluster:
             encodes_activations=True,
             rolls_back=True,
             tensor_groups=True,
+            stores_cache=blocks.limits.enabled,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )
@@ -309,6 +319,7 @@ class Cluster:
             open_channel=self.fabric.open_channel(transport.node_id),
             origin_certificate_der=certificate_of(transport.node_id),
             in_thread=at_once,
+            block_store=self.fabric.block_stores[transport.node_id],
         )
         return Serving.of(this_node)
 

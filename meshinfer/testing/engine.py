@@ -24,8 +24,10 @@ import trio
 
 from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
+from meshinfer.caches.store import BlockStore
 from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.mailbox import Broken, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
@@ -110,6 +112,8 @@ class FakeFabric:
         """Factors on the duration of steps on throttled nodes."""
         self.recurrent_models: set[str] = set()
         """Ids of the models whose caches cannot be truncated."""
+        self.block_stores: dict[NodeId, BlockStore] = {}
+        """Each node's prefix cache on disk. It outlives the node's agent."""
         self._listeners: dict[int, FakeRunner] = {}
         self._stopped: dict[NodeId, trio.Event] = {}
         """Stopped nodes, each with the event that is set when it resumes."""
@@ -397,6 +401,8 @@ class FakeRunner:
         self._stage = TimedStage(
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
+        if store := self._fabric.block_stores.get(self.node_id):
+            self._stage.use_disk(DiskCache.of_seat(store, load, TimedStage.block_format))
         exchange: Any = partial(VirtualExchange, thread)
         while True:
             parts = self._stage, self._mailbox, self._counters, self._say

@@ -247,6 +247,7 @@ class SeatRunners:
             in_flight=self._in_flight(held),
             draft_path=str(draft_path or ""),
             working_bytes=self._working_bytes(held),
+            cache_path=str(self._this_node.block_store.directory or ""),
         )
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
