@@ -10,27 +10,37 @@ The next epoch always uses direct channels. A process can be in only one group o
 not form another ring; and the ring may be what failed.
 
 The layers of a warm seat are in memory. So a placement that keeps all warm seats serves again as soon as the lost seats
-are loaded, and any other placement would load more. A lost seat goes to a node with the files of its layers if there is
-one: first to the node that had it (after a crash of its runner, the files are in the page cache and a spare process is
-waiting), else to the one with the least link time. Every candidate passes the planner's checks of memory and cut
-points. A lost seat gets the engine and the devices that suit its new node, unless a user forced the engine.
+are loaded, and any other placement would load more. A lost seat goes to the first of these that has the memory:
+
+1. the node that had it. After a crash of its runner, its blocks are there, and its files are in the page cache;
+2. its backup (`planning.replicas`), if that has the layers loaded as a standby;
+3. a node with the files of its layers: the backup, else the one with the least link time;
+4. a node without them, again the backup first;
+5. its neighbours, with new cuts.
+
+Every candidate passes the planner's checks of memory and cut points. The KV format stays. A lost seat keeps its engine if that
+makes the backup's blocks usable, or a user forced it. Otherwise it gets the engine that suits its new node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import replace
-from itertools import islice, product
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice, pairwise, product
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import cut_points, engines_on, on_engines
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory
 from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.problem import Problem
+from meshinfer.planning.replicas import announced_backups
+from meshinfer.planning.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.stored_layers import stores_seat
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import BackupReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, Placement, Seat
 from meshinfer.topology.seat_channels import node_hops, seat_channels
@@ -57,51 +67,173 @@ def repairs(
     """Placements like `old` with the `lost` seats (indices) on live nodes, best first.
 
     The memory of the warm seats must be free in `topology`, since the next epoch takes it over. The result is empty if
-    no seat is warm, or if no live node can take a lost seat.
+    no live node can take a lost seat. If no seat is warm, only backups are considered.
     """
-    broken = broken_hops(old, topology)
-    found: list[tuple[tuple[int, int, bool, int, int, float, tuple[NodeId, ...]], Plan]] = []
+    broken, chunk_tokens = broken_hops(old, topology), prefill_chunk_tokens
+    found: list[tuple[tuple[object, ...], Plan]] = []
     for replaced in _replaced_seats(old, lost, broken):
+        moves = [_Move.of(old, index, topology) for index in replaced]
         warm = {seat.node_id for index, seat in enumerate(old.seats) if index not in replaced}
-        # Nodes with a warm seat come last, because a second runner needs its overhead a second time.
-        seats_of = [old.seats[index] for index in replaced]
+        if not warm and any(move.seat.node_id in topology.by_id for move in moves):
+            continue  # a new plan loads no more, and can choose among all nodes
 
-        def fetches_needed(node: NodeId, seats: Sequence[Seat] = seats_of) -> int:
+        def fetches_needed(node: NodeId, moves: Sequence[_Move] = moves) -> int:
             """For how many of the seats the node would have to fetch files."""
-            return sum(not stores_seat(topology.by_id[node], card, seat) for seat in seats)
+            return sum(not stores_seat(topology.by_id[node], card, move.seat) for move in moves)
 
+        # Nodes with a warm seat come last, because a second runner needs its overhead a second time.
         order = sorted(topology.by_id, key=lambda node: (node in warm, fetches_needed(node), node))
-        previous = [old.seats[index].node_id for index in replaced]
-        still_blocked = sum({*previous}.isdisjoint(hop) for hop in topology.blocked)
-        orders = [sorted(order, key=lambda node, had=had: node != had) for had in previous]
+        previous = {move.seat.node_id for move in moves}
+        still_blocked = sum(previous.isdisjoint(hop) for hop in topology.blocked)
+        orders = [sorted(order, key=move.preference) if warm else sorted(move.backups) for move in moves]
         for nodes in islice(product(*orders), MAX_TRIED):
-            seats = list(old.seats)
-            for index, node in zip(replaced, nodes, strict=True):
-                seats[index] = replace(seats[index], node_id=node)
-            if card.engines:
-                seats = _with_engines(replace(old, seats=tuple(seats)), replaced, topology, card, prefill_chunk_tokens)
-            placement = replace(old, seats=tuple(seats), channel=DIRECT, draft=draft_of(card))
-            if uses_any(placement, broken):
-                continue
-            verdict = validate_placement(
-                placement, topology, card, may_fetch=True, prefill_chunk_tokens=prefill_chunk_tokens
+            targets = list(zip(moves, nodes, strict=True))
+            verdict = _first_valid(
+                _moved(old, targets, topology, card, chunk_tokens), broken, topology, card, chunk_tokens
             )
-            if isinstance(verdict, Plan):
-                fetches = sum(fetches_needed(node, (seat,)) for node, seat in zip(nodes, seats_of, strict=True))
-                moved = [node for node, had in zip(nodes, previous, strict=True) if node != had]
-                used = [seat.node_id for seat in seats]
-                doubled = any(used.count(node) > 1 for node in moved)
-                hops = verdict.predicted_hop_seconds
-                rank = (len(replaced), still_blocked, doubled, fetches, len(moved), hops, nodes)
-                found.append((rank, verdict))
+            if verdict is None:
+                continue
+            moved = [(move, node) for move, node in targets if node != move.seat.node_id]
+            used = [seat.node_id for seat in verdict.placement.seats]
+            cold = sum(
+                fetches_needed(node, (move,))
+                if node == move.seat.node_id
+                else not move.is_loaded_on(node, verdict.placement)
+                for move, node in targets
+            )
+            doubled = any(used.count(node) > 1 and node not in move.backups for move, node in moved)
+            fetches = sum(fetches_needed(node, (move,)) for move, node in targets)
+            without_blocks = sum(node not in move.backups for move, node in moved)
+            costs = cold, doubled, fetches, without_blocks, len(moved), verdict.predicted_hop_seconds
+            found.append(((len(replaced), still_blocked, *costs, nodes), verdict))
+    if not found and len(lost) == 1:
+        recut = _recut(old, _Move.of(old, min(lost), topology), topology, card, chunk_tokens)
+        verdict = _first_valid([recut] if recut else [], broken, topology, card, chunk_tokens)
+        return (verdict,) if verdict else ()
     found.sort(key=lambda scored: scored[0])
     return tuple(plan for _, plan in found)
 
 
+def taken_over(
+    old: Placement, index: int, node: NodeId, topology: Topology, card: ModelCard, chunk_tokens: int
+) -> Plan | None:
+    """The repair in which `node` takes one seat; None if it cannot. The memory of `old` must be free in `topology`."""
+    targets = [(_Move.of(old, index, topology), node)]
+    return _first_valid(_moved(old, targets, topology, card, chunk_tokens), (), topology, card, chunk_tokens)
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """A seat that needs a node."""
+
+    index: int
+    seat: Seat
+    backups: Mapping[NodeId, BackupReport]
+
+    @classmethod
+    def of(cls, old: Placement, index: int, topology: Topology) -> _Move:
+        return cls(index, old.seats[index], announced_backups(old, old.seats[index], topology.nodes))
+
+    def preference(self, node: NodeId) -> tuple[bool, bool]:
+        return node != self.seat.node_id, node not in self.backups
+
+    def standby_on(self, node: NodeId) -> Seat | None:
+        return self.backups[node].standby if node in self.backups else None
+
+    def has_blocks_on(self, node: NodeId) -> bool:
+        return node in self.backups and self.backups[node].uses_blocks
+
+    def is_loaded_on(self, node: NodeId, placement: Placement) -> bool:
+        return self.standby_on(node) == placement.seats[self.index]
+
+
+def _first_valid(
+    placements: Iterable[Placement], broken: Collection[Hop], topology: Topology, card: ModelCard, chunk_tokens: int
+) -> Plan | None:
+    for placement in placements:
+        if not uses_any(placement, broken):
+            verdict = validate_placement(placement, topology, card, may_fetch=True, prefill_chunk_tokens=chunk_tokens)
+            if isinstance(verdict, Plan):
+                return verdict
+    return None
+
+
+def _with_seats(old: Placement, seats: Iterable[Seat], card: ModelCard) -> Placement:
+    return replace(old, seats=tuple(seats), channel=DIRECT, draft=draft_of(card))
+
+
+def _moved(
+    old: Placement, targets: Sequence[tuple[_Move, NodeId]], topology: Topology, card: ModelCard, chunk_tokens: int
+) -> Iterator[Placement]:
+    """`old` with seats on other nodes: first with the standbys and the engines that keep blocks usable, then without regard to them."""
+    seats = list(old.seats)
+    for move, node in targets:
+        seats[move.index] = replace(move.seat, node_id=node)
+    plain = _with_seats(old, seats, card)
+    if not card.engines:
+        yield plain
+        return
+    replaced = [move.index for move, _ in targets]
+    standbys = {move.index: standby for move, node in targets if (standby := move.standby_on(node))}
+    same_engine = [move.index for move, node in targets if move.has_blocks_on(node)]
+    if standbys or same_engine:
+        loaded = _with_seats(old, (standbys.get(index, seat) for index, seat in enumerate(seats)), card)
+        others = [index for index in replaced if index not in standbys]
+        yield _with_seats(old, _with_engines(loaded, others, topology, card, chunk_tokens, same_engine), card)
+    yield _with_seats(old, _with_engines(plain, replaced, topology, card, chunk_tokens), card)
+
+
+def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chunk_tokens: int) -> Placement | None:
+    """`old` without the lost seat. A neighbour takes its layers, the backup if that is one, and passes on what does not fit.
+
+    The order of the nodes stays, so most layers stay where their blocks are. None if there are no replicas, or too little memory.
+    """
+    seats = [seat for index, seat in enumerate(old.seats) if index != lost.index]
+    nodes = {seat.node_id for seat in seats}
+    is_plain = old.strategy == "pipeline" and len(nodes) == len(seats) > 0 and nodes <= topology.by_id.keys()
+    if not is_plain or not any(map(lost.has_blocks_on, lost.backups)):
+        return None
+    bounds = (0, *cut_points(card, old.engines), card.layer_count) if card.engines else boundaries(card)
+    cuts = [seat.start for seat in seats] + [card.layer_count]
+    if lost.index == 0 or (lost.index < len(seats) and seats[lost.index - 1].node_id not in lost.backups):
+        cuts[lost.index] = lost.seat.start
+    if not {*cuts} <= {*bounds}:
+        return None
+
+    def with_cuts(chosen: Iterable[int]) -> Placement:
+        now = [replace(seat, start=start, end=end) for seat, (start, end) in zip(seats, pairwise(cuts), strict=True)]
+        changed = [index for index in chosen if now[index] != seats[index]]
+        placement = replace(_with_seats(old, now, card), snapshots=min(old.snapshots, USUAL_SNAPSHOTS))
+        if card.engines:
+            now = _with_engines(placement, changed, topology, card, chunk_tokens, changed)
+        return replace(placement, seats=tuple(now))
+
+    def shrink(index: int, edge: int, step: int) -> bool:
+        """Move one of a seat's two cuts inwards until the seat fits. Returns whether any layers are left."""
+        node = topology.by_id[seats[index].node_id]
+        while cuts[index] < cuts[index + 1]:
+            if not seat_memory(card, with_cuts([index]), index, node, chunk_tokens).shortfall_bytes:
+                return True
+            cuts[edge] = bounds[bounds.index(cuts[edge]) + step]
+        return False
+
+    forwards = all(shrink(index, index + 1, -1) for index in range(len(seats) - 1))
+    backwards = forwards and all(shrink(index, index, 1) for index in range(len(seats) - 1, 0, -1))
+    return with_cuts(range(len(seats))) if backwards else None
+
+
 def _with_engines(
-    placement: Placement, replaced: Sequence[int], topology: Topology, card: ModelCard, chunk_tokens: int
+    placement: Placement,
+    replaced: Sequence[int],
+    topology: Topology,
+    card: ModelCard,
+    chunk_tokens: int,
+    same_engine: Collection[int] = (),
 ) -> list[Seat]:
-    """The placement's seats, with engine and devices chosen again for the `replaced` ones, where their new nodes allow any."""
+    """The placement's seats, with engine and devices chosen again for the `replaced` ones, where their new nodes allow any.
+
+    Those of `same_engine` only get other devices.
+    """
     seats = list(placement.seats)
     if placement.strategy != "pipeline":
         return seats
@@ -117,6 +249,7 @@ def _with_engines(
             engine
             for engine in engines_on(node, card)
             if placement.forced_engine in {"", engine}
+            and (index not in same_engine or engine == placement.engine_of(seat))
             and (card.mixes_engines or all(so_far.engine_of(seats[other]) == engine for other in settled))
             and {seat.start, seat.end} <= {0, card.layer_count, *cut_points(card, (engine,))}
         )
@@ -152,7 +285,7 @@ def _replaced_seats(old: Placement, lost: Collection[int], broken: Collection[Ho
     at_broken_hops = [ends for ends in channels if tuple(old.seats[end].node_id for end in ends) in broken]
     undecided = [pair for pair in at_broken_hops if not {*pair} & {*lost}]
     choices = {tuple(sorted({*lost, *chosen})) for chosen in islice(product(*undecided), MAX_SEAT_SETS)}
-    return (replaced for replaced in sorted(choices) if len(replaced) < len(old.seats))
+    return iter(sorted(choices))
 
 
 def _see_each_other(topology: Topology, hop: Hop) -> bool:

@@ -58,7 +58,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
             continue
         hops, is_before = distances.get(card.node_id, (0, False))
-        other_floats = engine != LLAMA_ENGINE and own is not None and card.is_cpu != own.is_cpu
+        other_floats = own is not None and not _same_floats(engine, own, card)
         # With room, the layers move as they are, and a node with the files is the better one.
         nearness = (not stores, hops) if has_room else (hops, not stores)
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
@@ -74,6 +74,11 @@ def backup_report(card: NodeCard, placement: Placement, seat: Seat) -> BackupRep
     return next((r for r in reports if (r.model_id, r.seat.node_id, r.seat.start, r.seat.end) == wanted), None)
 
 
+def announced_backups(placement: Placement, seat: Seat, cards: Iterable[NodeCard]) -> dict[NodeId, BackupReport]:
+    """The nodes that say that they are the backup of a seat. There are two for a moment when one relieves the other."""
+    return {card.node_id: report for card in cards if (report := backup_report(card, placement, seat))}
+
+
 def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
     """The ranges of layers whose files this node should copy: it is their backup, and lacks them.
 
@@ -86,6 +91,16 @@ def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]
         for seat, backup in backups
         if backup and backup.node_id == own_id and not has_files(backup, placement, seat.start, seat.end)
     )
+
+
+def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
+    """See `BackupReport.uses_blocks`. `own` is the seat's node."""
+    return own.stores_cache and backup.stores_cache and _same_floats(placement.engine_of(seat), own, backup)
+
+
+def _same_floats(engine: str, one: NodeCard, other: NodeCard) -> bool:
+    """MLX has other float types on a GPU than on a CPU."""
+    return engine == LLAMA_ENGINE or one.is_cpu == other.is_cpu
 
 
 def _free_bytes(card: NodeCard, engine: str) -> int:

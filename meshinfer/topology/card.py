@@ -170,6 +170,10 @@ class BackupReport:
     """The seat with which a runner here holds or loads the same layers. Its memory is not promised."""
     is_loaded: bool = False
     """That runner is ready to take over."""
+    uses_blocks: bool = False
+    """Both nodes have a store, and the seat's blocks are usable here with the seat's engine."""
+    placement: Placement | None = None
+    """Only if all its seats are on one node. No other card has it then, once that node is lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,9 +362,10 @@ class NodeCard:
 
     @property
     def gpus_in_use(self) -> set[str]:
-        """The GPUs on which its seats of llama.cpp have layers. Cut seats still do, without a promise."""
+        """The GPUs on which its seats of llama.cpp have layers. Cut seats and standbys do so without a promise."""
         own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
-        return {gpu.device_id for seat in own for gpu in seat.offload.gpus}
+        standbys = (each.standby for each in self.backups or () if each.standby)
+        return {gpu.device_id for seat in (*own, *standbys) for gpu in seat.offload.gpus}
 
     def usable_bytes(self, pool: str) -> int:
         """Memory that all runners together may use in a pool. 0 if the node has no such pool."""
