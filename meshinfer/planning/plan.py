@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from meshinfer.base.bounds import at_least, finite, sized
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_bytes
 from meshinfer.base.wire_ids import WireModelId, WireNodeId
 from meshinfer.planning.downloads import Fetch, HubDownload
@@ -164,12 +164,57 @@ class NodeLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class SeatBackup:
+    """How well the backup of a seat is prepared (`planning.replicas`)."""
+
+    seat_index: int
+    layers: tuple[int, int]
+    backup_node_id: NodeId | None = None
+    has_files: bool = False
+    has_replica: bool = False
+    """It keeps a replica of the seat's blocks, and could use them."""
+    behind_tokens: int = 0
+    """Tokens that the replica lacks."""
+    standby: Literal["none", "loading", "ready"] = "none"
+
+
+@dataclass(frozen=True, slots=True)
+class PauseTerms:
+    """The parts of a failover's pause, in their order."""
+
+    detect_seconds: float = 0.0
+    fetch_seconds: float = 0.0
+    load_seconds: float = 0.0
+    restore_seconds: float = 0.0
+    compute_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """What an instance's answers would go through if one of its nodes were lost now."""
+
+    instance_id: str
+    model_id: ModelId
+    node_id: NodeId
+    seats: tuple[SeatBackup, ...]
+    tokens: int
+    """The context that the prediction assumes."""
+    pause_seconds: float | None = None
+    """The sum of `terms`. None: the model could not be placed again."""
+    terms: PauseTerms = PauseTerms()
+    recomputed_tokens: int = 0
+    taken_by: tuple[NodeId, ...] = ()
+    """The nodes that would get its layers."""
+
+
+@dataclass(frozen=True, slots=True)
 class MeshLosses:
     """What the mesh would lose with each node that cannot be spared, and what it has lost."""
 
     of_nodes: tuple[NodeLoss, ...]
     lost_layers: tuple[ModelLayers, ...]
     """Layers that no live node has. Only models that some node stores in part are listed."""
+    failovers: tuple[Failover, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

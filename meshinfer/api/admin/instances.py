@@ -179,11 +179,15 @@ class ControlApi(Endpoints):
 
     @route("GET", "/topology/losses", answer=LossesAnswer)
     async def _losses(self, request: Request) -> Response:
-        """By node, the models and instances that would be lost with it; and the layers that no live node has."""
+        """By node, the models and instances that would be lost with it; the layers that no live node has; expected pauses."""
         del request
         found = await self._backend.losses()
         return await json_made_in_thread(
-            lambda: {"losses": losses_to_json(found.of_nodes), "lost_layers": layers_to_json(found.lost_layers)}
+            lambda: {
+                "losses": losses_to_json(found.of_nodes),
+                "lost_layers": layers_to_json(found.lost_layers),
+                "failovers": found.failovers,
+            }
         )
 
     @route("GET", "/topology/remarks", answer=RemarksAnswer)

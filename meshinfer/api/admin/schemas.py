@@ -8,6 +8,7 @@ from typing_extensions import TypedDict  # pydantic needs this one before Python
 
 from meshinfer.api.backend import ModelEntry, RunnerEntry
 from meshinfer.models.catalogue import KnownModel
+from meshinfer.planning.plan import Failover
 from meshinfer.planning.slow_nodes import NodeRemark
 from meshinfer.topology.placement import Placement
 
@@ -91,6 +92,7 @@ class LostModels(TypedDict):
 class LossesAnswer(TypedDict):
     losses: dict[str, LostModels]
     lost_layers: dict[str, list[tuple[int, int]]]
+    failovers: list[Failover]
 
 
 class PreviewsAnswer(TypedDict):

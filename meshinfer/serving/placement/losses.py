@@ -7,6 +7,7 @@ from functools import partial
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
+from meshinfer.planning.failovers import failovers
 from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, NodeLoss, Preview
@@ -15,7 +16,7 @@ from meshinfer.serving.this_node import ThisNode
 
 
 async def losses_now(this_node: ThisNode) -> MeshLosses:
-    """The single points of failure, and the layers that are lost already."""
+    """The single points of failure, the layers that are lost already, and the expected pauses of failovers."""
     topology, instances = this_node.mesh.topology(), this_node.instances()
     cards: dict[ModelId, ModelCard] = {}
     stored = (held for node in topology.nodes for held in (*node.models, *node.parts, *node.rank_parts))
@@ -28,9 +29,15 @@ async def losses_now(this_node: ThisNode) -> MeshLosses:
         if instance.placement.model_id in cards
     )
     chunk = this_node.settings.prefill_chunk_tokens
-    return await this_node.in_thread(
-        lambda: MeshLosses(losses(topology, placed, tuple(cards.values()), chunk), lost_layers(topology, cards))
-    )
+    ready = {instance.instance_id for instance in instances if instance.state == "ready"}
+
+    def compute() -> MeshLosses:
+        of_nodes = losses(topology, placed, tuple(cards.values()), chunk)
+        serving = (each for each in placed if each.instance_id in ready)
+        pauses = tuple(failover for each in serving for failover in failovers(each, topology, of_nodes, chunk))
+        return MeshLosses(of_nodes, lost_layers(topology, cards), pauses)
+
+    return await this_node.in_thread(compute)
 
 
 async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss, ...]:

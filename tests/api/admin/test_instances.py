@@ -143,6 +143,7 @@ async def test_what_would_be_lost_with_each_node(tmp_path: Path):
     assert answer == {
         "losses": {NODE_IDS[0]: {"models": [MODEL], "layers": {MODEL: [[0, 2], [4, 5]]}, "instances": []}},
         "lost_layers": {"fake/spread": [[3, 4]]},
+        "failovers": [],
     }
 
 

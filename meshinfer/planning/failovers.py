@@ -1,0 +1,184 @@
+"""The expected pause of an instance's answers at the loss of each of its nodes. Pure.
+
+    pause = detect + fetch files + load layers + restore blocks + compute what no replica has
+
+The repair is the one that `planning.repair` would choose now. Its seats work in parallel, so the slowest one counts in each term.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import astuple, replace
+from math import fsum
+
+from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.downloads import fetches
+from meshinfer.planning.losses import PlacedModel
+from meshinfer.planning.measured import UNMEASURED_DISK
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, with_room_for
+from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.plan import Failover, NodeLoss, PauseTerms, SeatBackup
+from meshinfer.planning.planner import plan
+from meshinfer.planning.repair import repairs
+from meshinfer.planning.replicas import backup_node, backup_report, uses_blocks
+from meshinfer.planning.restore import prefill_seconds, transfer_seconds
+from meshinfer.planning.stored_layers import stores_seat
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement, Seat
+
+DETECT_SECONDS = 0.5
+"""From the end of an agent until the next epoch's channels are open. A suspended machine is noticed 1.5 s later."""
+START_SECONDS = 0.5
+"""For a spare runner to build its layers and warm up, besides reading them."""
+UNSTORED_TOKENS = 64
+"""Tokens of the unfinished block, on average."""
+FURTHER_NODES = 4
+"""Nodes that are tried besides those of the placement and the backups, the roomiest first. Raising it slows `status`."""
+
+
+def failovers(
+    placed: PlacedModel,
+    topology: Topology,
+    losses: Iterable[NodeLoss] = (),
+    prefill_chunk_tokens: int = PREFILL_CHUNK_TOKENS,
+) -> Iterator[Failover]:
+    """One for each node of a running instance. `losses` are those of `planning.losses`, which have no failover."""
+    old, instance_id = placed.placement, placed.instance_id or InstanceId("")
+    if not topology.by_id.keys() >= set(old.node_ids):
+        return
+    backups = [_seat_backup(placed, index, topology) for index in range(len(old.seats))]
+    fatal = {loss.node_id for loss in losses if any(each.instance_id == instance_id for each in loss.instances)}
+    tokens = _context_tokens(old, topology)
+    for node_id in old.node_ids:
+        own = tuple(each for each, seat in zip(backups, old.seats, strict=True) if seat.node_id == node_id)
+        failover = Failover(instance_id, old.model_id, node_id, own, tokens)
+        if node_id in fatal:
+            yield failover
+            continue
+        left = _without(placed, node_id, topology, prefill_chunk_tokens)
+        new = _repair(placed, left, own, prefill_chunk_tokens)
+        yield _predicted(failover, placed, new, topology, left) if new else failover
+
+
+def _seat_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBackup:
+    placement = placed.placement
+    seat, node = placement.seats[index], backup_node(placement, index, topology.nodes)
+    if node is None:
+        return SeatBackup(index, (seat.start, seat.end))
+    report, replica = backup_report(node, placement, seat), node.replica_of(placement.placement_id, index)
+    return SeatBackup(
+        index,
+        (seat.start, seat.end),
+        node.node_id,
+        has_files=stores_seat(node, placed.card, seat),
+        has_replica=replica is not None and uses_blocks(placement, seat, topology.by_id[seat.node_id], node),
+        behind_tokens=replica.behind_tokens if replica else 0,
+        standby="none" if not (report and report.standby) else "ready" if report.is_loaded else "loading",
+    )
+
+
+def _context_tokens(placement: Placement, topology: Topology) -> int:
+    """The tokens of the running sessions, or those of the latest conversation if that has more."""
+    own = placement.placement_id
+    running = (seat.cached_tokens for card in topology.nodes for seat in card.seats if seat.placement_id == own)
+    stored = (each.tokens for card in topology.nodes for each in card.replicas if each.placement_id == own)
+    return max((0, *running, *stored))
+
+
+def _without(placed: PlacedModel, lost: NodeId, topology: Topology, chunk_tokens: int) -> Topology:
+    """What a repair would see. The nodes of a machine's further GPUs are lost with their main node."""
+    placement, instance_id = placed.placement, placed.instance_id or ""
+    cards = {
+        card.node_id: card.with_freed(instance_id)
+        for card in topology.nodes
+        if lost not in {card.node_id, card.main_node_id} and not card.takes_nothing
+    }
+    for index, seat in enumerate(placement.seats):
+        if node := cards.get(seat.node_id):
+            cards[seat.node_id] = with_room_for(node, seat_memory(placed.card, placement, index, node, chunk_tokens))
+    return Topology.of(cards.values(), topology.links)
+
+
+def _repair(placed: PlacedModel, left: Topology, backups: Iterable[SeatBackup], chunk_tokens: int) -> Placement | None:
+    old, card = placed.placement, placed.card
+    near = {*old.node_ids, *(each.backup_node_id for each in backups)}
+    others = sorted((node for node in left.nodes if node.node_id not in near), key=lambda n: -n.memory_free_bytes)
+    near |= {node.node_id for node in others[:FURTHER_NODES]}
+    few = left.without(left.by_id.keys() - near)
+    lost = [index for index, seat in enumerate(old.seats) if seat.node_id not in left.by_id]
+    if found := repairs(old, lost, few, card, prefill_chunk_tokens=chunk_tokens):
+        return found[0].placement
+    constraints = Constraints.like(old)
+    # The fastest plan takes long in a large mesh. A request reserves fewer sessions when memory is short.
+    searches = [(few, Workload(old.context_tokens, old.concurrency))] if len(few.nodes) <= 2 * FURTHER_NODES else []
+    for among, workload in (*searches, (left, Workload(old.context_tokens, 1, objective="fit"))):
+        if plans := plan(among, card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk_tokens).plans:
+            return plans[0].placement
+    return None
+
+
+def _predicted(failover: Failover, placed: PlacedModel, new: Placement, before: Topology, left: Topology) -> Failover:
+    old, card, tokens = placed.placement, placed.card, failover.tokens
+    changed = [seat for seat in new.seats if seat not in old.seats]
+    backups = {each.seat_index: each for each in failover.seats}
+    restore_seconds, recomputed = 0.0, 0
+    for target in changed:
+        seconds: list[float] = []
+        for index, source in enumerate(old.seats):
+            if not _overlap(source, target):
+                continue
+            backup = backups.get(index)
+            holder = source.node_id if backup is None else backup.backup_node_id if backup.has_replica else None
+            is_same_kind = (old.engine_of(source), old.kv_format, source.ranks) == (
+                new.engine_of(target),
+                new.kv_format,
+                target.ranks,
+            )
+            own, taker = before.by_id[source.node_id], before.by_id[target.node_id]
+            if holder in left.by_id and holder and is_same_kind and uses_blocks(old, source, own, taker):
+                seconds.append(
+                    _restore_seconds(with_kv_format(card, new.kv_format), source, target, holder, left, tokens)
+                )
+                recomputed = max(recomputed, min(tokens, UNSTORED_TOKENS + (backup.behind_tokens if backup else 0)))
+            else:
+                recomputed = tokens
+        restore_seconds = max(restore_seconds, fsum(seconds))
+    terms = PauseTerms(
+        detect_seconds=DETECT_SECONDS,
+        fetch_seconds=max((each.seconds for each in fetches(card, new, left)), default=0.0),
+        load_seconds=max((_load_seconds(placed, seat, left) for seat in changed), default=0.0),
+        restore_seconds=restore_seconds if recomputed < tokens else 0.0,
+        compute_seconds=prefill_seconds(new, left, card, tokens - recomputed, tokens),
+    )
+    lost = [old.seats[index] for index in backups]
+    takers = tuple(dict.fromkeys(seat.node_id for seat in changed if any(_overlap(each, seat) for each in lost)))
+    return replace(
+        failover, pause_seconds=fsum(astuple(terms)), terms=terms, recomputed_tokens=recomputed, taken_by=takers
+    )
+
+
+def _overlap(one: Seat, other: Seat) -> range:
+    """The layers whose KV cache both seats need."""
+    if one.ranks == other.ranks and one.rank != other.rank:
+        return range(0)
+    return range(max(one.start, other.start), min(one.end, other.end))
+
+
+def _restore_seconds(
+    card: ModelCard, source: Seat, target: Seat, holder: NodeId, topology: Topology, tokens: int
+) -> float:
+    """Time to bring the blocks that `target` needs of `source` from the disk of `holder` into memory."""
+    layers, node = _overlap(source, target), topology.by_id[target.node_id]
+    size_bytes = card.cache_bytes(layers.start, layers.stop, tokens, 1, node.arithmetic) // target.ranks
+    transfer = transfer_seconds(topology, holder, node.node_id, size_bytes) if holder != node.node_id else 0.0
+    return transfer + size_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)
+
+
+def _load_seconds(placed: PlacedModel, seat: Seat, topology: Topology) -> float:
+    node = topology.by_id[seat.node_id]
+    reports = (each for each in node.backups or () if each.instance_id == placed.instance_id)
+    if any(each.standby == seat and each.is_loaded for each in reports):
+        return 0.0
+    weight_bytes = placed.card.weight_bytes(seat.start, seat.end, node.arithmetic) // seat.ranks
+    return START_SECONDS + weight_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)
