@@ -18,6 +18,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
 from meshinfer.models.formats.gguf import read_model_header
 from meshinfer.pipeline.channel import Channel
@@ -35,6 +36,7 @@ from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.speed_probe import LayerShape
 from meshinfer.wire.steps import StepControl
+from tests.engine.block_kit import export_chain, import_chain, of_layers
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
@@ -43,6 +45,7 @@ from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
 PROMPT = list(range(5, 45))
 PROMPTS = ([5, 6, 7], PROMPT, [90], list(range(70, 50, -1)), [3] * 11, [8, 1])
+LONG_PROMPT = [7 * index % 89 + index // 89 for index in range(BLOCK_TOKENS + 9)]
 CUTS = (2, 4)
 
 
@@ -147,6 +150,7 @@ class Pipeline:
         drafts: bool = False,
         snapshots: int = 4,
         mtp: bool = False,
+        chunk: int = 8,
     ) -> None:
         edges = enumerate(itertools.pairwise([0, *cuts, model.layers]))
         seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
@@ -155,7 +159,7 @@ class Pipeline:
         )
         placement = replace(placement, kv_cache="f32")  # as in the reference; 16 bits can turn a near tie
         path = str(model.directory)
-        self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", 8, 0, draft_path=path if drafts else "")
+        self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", chunk, 0, draft_path=path if drafts else "")
         self._load = replace(self._load, in_flight=StepsInFlight(len(seats), len(seats), rolls_back=True))
         self._model = model
         self.steps: list[StepControl] = []
@@ -355,45 +359,68 @@ def test_ended_sessions_keep_only_their_prefix_cache(model: Model):
         assert stage.read_memory().active < before + model.subject.allocates_pool
 
 
+@pytest.fixture(
+    params=[
+        *SUBJECTS,
+        "exact-state",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("mlx-state", "llama-state", "llama-window")),
+    ]
+)
+def exporting(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
+    subject = SUBJECTS.get(request.param) or WITH_STATE[request.param.removesuffix("-state")]
+    model = Model(subject, subject.write_model(tmp_path / "model"))
+    if not Pipeline(model, ()).stages[0].block_format:
+        pytest.skip("the engine cannot export this KV cache")
+    return model
+
+
 @pytest.mark.parametrize("is_running", [False, True])
-def test_a_kv_cache_that_is_exported_in_ranges_serves_another_pipeline(model: Model, is_running: bool):
-    source, target = Pipeline(model), Pipeline(model)
-    source.run(*sessions(12)[:2], until=lambda: is_running and all(source.origin.emitted.values()))
-    for old, new in zip(source.stages, target.stages, strict=True):
-        assert bool(old.sessions.positions()) == is_running
-        for start, end in ((0, 10), (10, 36)):
-            data = old.export_prefix(PROMPT[:end], start)
-            assert data is not None
-            new.import_prefix(PROMPT[:end], start, data)
-    assert target.run(wanted(1, PROMPT, 5, GREEDY)) == [model.greedy(PROMPT, 5)]
-    assert list(target.origin.cached.values()) == [36]
-    assert source.finish() == [model.greedy(prompt, 12) for prompt in PROMPTS[:2]]
+def test_exported_blocks_serve_a_pipeline_with_other_cuts(exporting: Model, is_running: bool):
+    source, target = Pipeline(exporting, chunk=64), Pipeline(exporting, (3,), chunk=64)
+    prompts = [LONG_PROMPT, PROMPT]
+    records = [replace(wanted(number, prompt, 12, GREEDY), guesses=False) for number, prompt in enumerate(prompts, 1)]
+    begun, _ = source.run(*records, until=lambda: is_running and min(map(len, source.origin.emitted.values())) > 0)
+    assert bool(source.stages[0].sessions.positions()) == is_running
+    text = [*LONG_PROMPT, *begun]
+    import_chain(target.stages, (0, 3, LAYERS), export_chain(source.stages, text[:-1]), text[:-1])
+    assert len({stage.block_format for stage in (*source.stages, *target.stages)}) == 1
+    assert target.run(wanted(1, text, 5, GREEDY)) == [exporting.greedy(text, 5)]
+    assert list(target.origin.cached.values()) == [len(text) - 1]
+    assert source.finish() == [exporting.greedy(prompt, 12) for prompt in prompts]
 
 
-def test_only_cached_positions_are_exported(model: Model):
-    pipeline = Pipeline(model, ())
-    pipeline.run(wanted(1, PROMPT, 1, GREEDY))
+@pytest.mark.parametrize("end", [BLOCK_TOKENS, BLOCK_TOKENS + 3])
+def test_a_chain_without_states_may_end_before_its_cache(model: Model, end: int):
+    source, target = Pipeline(model, (), chunk=64), Pipeline(model, (), chunk=64)
+    if not source.stages[0].block_format:
+        pytest.skip("the engine cannot export this KV cache")
+    source.run(wanted(1, LONG_PROMPT, 1, GREEDY))
+    import_chain(target.stages, (0, LAYERS), export_chain(source.stages, LONG_PROMPT[:end]), LONG_PROMPT[:end])
+    assert target.run(wanted(1, LONG_PROMPT, 5, GREEDY)) == [model.greedy(LONG_PROMPT, 5)]
+    assert list(target.origin.cached.values()) == [end]
+
+
+def test_invalid_blocks_are_not_imported(exporting: Model):
+    pipeline = Pipeline(exporting, (), chunk=64)
+    pipeline.run(wanted(1, LONG_PROMPT, 1, GREEDY))
     (stage,) = pipeline.stages
-    assert stage.export_prefix([*PROMPT[:36], 1]) is None
-    assert stage.export_prefix(PROMPT, len(PROMPT)) is None
-
-
-@pytest.mark.parametrize("damage", ["incomplete", "gap", "other start", "other end", "other layers"])
-def test_an_invalid_kv_cache_is_not_imported(model: Model, damage: str):
-    source = Pipeline(model)
-    source.run(wanted(1, PROMPT, 1, GREEDY))
-    whole, end = (source.stages[0].export_prefix(PROMPT, start) or b"" for start in (0, 10))
-    stage = Pipeline(model, (1,) if damage == "other layers" else CUTS).stages[0]
-    arguments = {
-        "incomplete": (PROMPT, 0, whole[:-3]),
-        "gap": (PROMPT, 10, end),
-        "other start": (PROMPT[:30], 0, end),
-        "other end": (PROMPT[:-1], 0, whole),
-        "other layers": (PROMPT, 0, whole),
+    first, last = export_chain([stage], LONG_PROMPT)
+    invalid = {
+        "no beginning": [last],
+        "a block twice": [first, first, last],
+        "incomplete payloads": [first, replace(last, payloads=[each[:-3] for each in last.payloads])],
+        "payloads of another length": [first, replace(last, payloads=first.payloads)],
+        "fewer layers": of_layers([first, last], 0, LAYERS - 1),
     }
-    with pytest.raises(ProtocolError):
-        stage.import_prefix(*arguments[damage])
-    assert stage.sessions.kept == 0
+    if stage.needs_snapshots:
+        invalid["no state"] = [first]
+    for blocks in invalid.values():
+        with pytest.raises(ProtocolError):
+            stage.import_blocks(iter(blocks))
+    stage.clear()
+    import_chain([stage], (0, LAYERS), [first, last], LONG_PROMPT)
+    text = [*LONG_PROMPT, 1]
+    assert pipeline.run(wanted(2, text, 3, GREEDY)) == [exporting.greedy(text, 3)]
 
 
 @pytest.mark.parametrize("damage", ["no activations", "other shape", "unknown token", "wrong position"])
