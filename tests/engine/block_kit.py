@@ -24,7 +24,7 @@ def export_chain(stages: Sequence[PipelineStage], tokens: Sequence[int]) -> list
         for name, gathered in zip(chain, payloads, strict=True):
             exported = stage.export_block(source, length, name.end, with_state=name.with_state)
             assert exported is not None
-            gathered += exported
+            gathered.extend(exported)
     return [Block(KIND, name, 0, gathered) for name, gathered in zip(chain, payloads, strict=True)]
 
 
@@ -39,6 +39,7 @@ def import_chain(
     for stage, (start, end) in zip(stages, itertools.pairwise(edges), strict=True):
         cache = stage.import_blocks(iter(of_layers(chain, start, end)))
         assert cache.length == len(tokens)
+        stage._count_cache_sizes()  # as after a first step
         stage.sessions.keep_one(Trace(SessionId("0" * 32), tokens=list(tokens)), cache)
 
 

@@ -12,6 +12,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.kv_format import using_format
 from meshinfer.topology.kv_format import KvFormat
+from tests.engine.block_kit import export_chain, import_chain
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 from tests.pipeline.test_snapshots import FIRST, GREEDY, SECOND, ask, text
 
@@ -75,11 +76,11 @@ def test_an_export_is_imported_only_in_its_format():
     source, target, other = (pipeline_in(each, "llama", is_whole=True) for each in ("q8", "q8", "f16"))
     record = replace(RECORDS[0], guesses=False)
     cached = [*record.token_ids, *source.run([record])[0][:-1]]
-    data = source.stages[0].export_prefix(cached)
-    assert data is not None
-    with pytest.raises(ProtocolError, match="format q8"):
-        other.stages[0].import_prefix(cached, 0, data)
-    target.stages[0].import_prefix(cached, 0, data)
+    chain = export_chain(source.stages, cached)
+    assert source.stages[0].block_format == target.stages[0].block_format != other.stages[0].block_format
+    with pytest.raises(ProtocolError):
+        other.stages[0].import_blocks(chain)
+    import_chain(target.stages, target.edges, chain, cached)
     following = [wanted(2, [*cached, 7, 8], 4, GREEDY)]
     assert target.run(following) == source.run(following)
     assert list(target.origin.cached.values()) == [len(cached)]

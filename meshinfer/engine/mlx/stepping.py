@@ -8,7 +8,7 @@ Sessions that decode together share one padded batch cache (`engine.mlx.kv_cache
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
@@ -25,6 +25,7 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.caches.blocks import Block
 from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.activations import decode_activations, encode_activations
 from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
@@ -35,7 +36,7 @@ from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable
-from meshinfer.engine.mlx.kv_export import Layout, export_entry, import_entry, layout_of
+from meshinfer.engine.mlx.kv_export import Layout, block_format_of, export_payloads, import_chain, layout_of
 from meshinfer.engine.mlx.kv_format import narrow
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
@@ -59,6 +60,8 @@ from meshinfer.wire.steps import StepControl
 
 _STEPS_PER_CLEARING = 512
 """Decode steps between two releases of MLX's freed buffers, as in mlx-lm. Each release costs new allocations afterwards."""
+_LAYOUT_TOKENS = 8
+"""After so many tokens, states have their final shapes. A history of n-grams grows until then."""
 
 
 class Stepper(PipelineStage):
@@ -70,6 +73,7 @@ class Stepper(PipelineStage):
         self.sampler = MlxSampler()
         self.leads, self.is_rank = seat.leads, seat.group is not None
         self.needs_snapshots = any(map(needs_snapshots, stage.make_cache()))
+        self.block_format = block_format_of(stage)
         self.can_batch = stage.structure.batches
         self.can_speculate = stage.recurrences is not None
         self.is_truncatable = is_truncatable(stage.make_cache())
@@ -161,13 +165,14 @@ class Stepper(PipelineStage):
                 narrowed[each] = _narrowed(each, kv_format)
             kept.snapshots = {position: narrowed[each] for position, each in kept.snapshots.items()}
         self.stage.kv_format, self._layout, self.cache_sizes = kv_format, (), []
+        self.block_format = block_format_of(self.stage)
         if isinstance(self.draft, DraftModel):
             self.draft.set_kv_format(kv_format)
 
     def warm_up(self, tokens: int) -> None:
         entry = self.new_cache()
         self.stage.warm_up(tokens, entry.full())
-        self._layout = layout_of(entry)
+        self._layout = layout_of(entry) if self.block_format else ()
         self._measure(entry.full())
         del entry
         mx.clear_cache()
@@ -209,13 +214,26 @@ class Stepper(PipelineStage):
     def restore_snapshot(self, session: int, snapshot: MlxSnapshot) -> None:
         snapshot.restore(self.caches.single(self.batches().get(session, 0), session))
 
-    def export_cache(self, cache: Entry, start: int) -> bytes:
-        return export_entry(cache, start, self.stage.kv_format)
+    def export_block(self, source: Entry | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
+        assert end == length if with_state else end <= length
+        if not self.block_format:
+            return None
+        if isinstance(source, Entry):
+            return export_payloads(self.stage, source, 0, length, end, with_state=with_state)
+        if self._is_in_step or source not in self.batches():
+            return None
+        self._take_next()  # its caches wait for an input that has not come yet
+        entry = self.caches.of_session(source)
+        return export_payloads(self.stage, entry, entry.sessions.index(source), length, end, with_state=with_state)
 
-    def import_cache(self, cache: Entry, data: bytes) -> None:
+    def import_blocks(self, blocks: Iterable[Block]) -> Entry:
         if not self._layout:
-            self.warm_up(1)
-        import_entry(cache, data, self._layout, self.stage.kv_format)
+            with self._without_all_reduce():
+                self.warm_up(_LAYOUT_TOKENS)
+        entry = self.new_cache()
+        import_chain(self.stage, entry, blocks, self._layout)
+        mx.clear_cache()
+        return entry
 
     def batches(self) -> dict[int, int]:
         return self.caches.caches_by_session()
