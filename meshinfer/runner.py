@@ -41,6 +41,7 @@ import msgspec
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import exit_on_thread_resource_error
+from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
 from meshinfer.engine.mlx.platform import Platform, prepare_process
@@ -49,9 +50,11 @@ from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.pipeline.agent_connection import AgentConnection
 from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters
+from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.system.disk_speed import mapped_read_rate
 from meshinfer.system.gpu_backends import hide_gpus
@@ -252,6 +255,7 @@ def _work(
         lambda done, total, following: agent.send(Loading(done, total, following)),
         lambda: not files_stored.is_set(),
     )
+    _use_disk(stepper, load)
     memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))
     size = str(stepper.vocab_size)
@@ -272,6 +276,15 @@ def _work(
                 expected="the same layers, rank, model and engine",
             )
         engine.rebind(load)
+        _use_disk(stepper, load)
+
+
+def _use_disk(stepper: PipelineStage, load: LoadSeat) -> None:
+    """Connect a stage to the node's store. Another epoch may have another KV format."""
+    before = stepper.disk
+    if load.cache_path and stepper.block_format and not (before and before.kind.format == stepper.block_format):
+        store = before.store if before else BlockStore(Path(load.cache_path))
+        stepper.use_disk(DiskCache.of_seat(store, load, stepper.block_format))
 
 
 def _seat(load: LoadSeat) -> Seat:
