@@ -27,8 +27,8 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Offload
 
 ARITHMETIC = Arithmetic.FLOAT32_OVER_STORED
 """On every device, llama.cpp keeps weights as they are in the file, and its activations are float32."""
-MAX_SLOTS = 255
-"""A context has at most 256 sequences, and the engine needs a spare one."""
+MAX_SLOTS = 254
+"""A context has at most 256 sequences, and the engine needs two spare ones."""
 GPU_CONTEXT_BYTES = 300 * MIB
 """An estimate for the driver's context and kernels on a discrete GPU."""
 SPARE_LOGIT_ROWS = 16

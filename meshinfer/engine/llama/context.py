@@ -15,7 +15,6 @@ from functools import cache
 from typing import Any, Self
 
 import numpy as np
-from numpy.typing import NDArray
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
@@ -24,17 +23,15 @@ from meshinfer.engine.llama.describe import card_of
 from meshinfer.engine.llama.layer_range import LayerRange, Logits, RangeContext
 from meshinfer.engine.llama.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.library import lc, logged_lines
+from meshinfer.engine.llama.state_format import State, logged_memories
 from meshinfer.engine.llama.threads import DecodeThreads
 from meshinfer.planning.llama_memory import llama_kv_format
 from meshinfer.system.c_runtime import set_variables
 from meshinfer.system.cpu import thread_count, waited_seconds
 from meshinfer.topology.kv_format import KvFormat
 
-State = NDArray[np.uint8]
-"""A sequence, or only its recurrent states and sliding windows, as llama.cpp saves it."""
-
-MOST_SEQUENCES = 256
-"""llama.cpp's limit."""
+MOST_SEQUENCES = 255
+"""llama.cpp has one more id. Attention caches accept it beyond `n_seq_max`, where it takes no memory: it is their scratch id."""
 _ONE_SEQUENCE = ("deepseek4", "deepseek41", "minimax-m3")
 """Their sequences cannot share a pool: each would allocate all of it, or sparse attention would become dense."""
 _COMPRESSING = ("deepseek4", "deepseek41")
@@ -79,7 +76,7 @@ class ContextSize:
     logit_rows: int
     kv_format: KvFormat
     has_spare_id: bool = False
-    """One more sequence id, after the others."""
+    """One more sequence id, after the others. It pins a sliding window, or is the scratch id of a model with recurrent states."""
 
 
 class Context:
@@ -88,12 +85,16 @@ class Context:
     def __init__(self, layers: LayerRange, size: ContextSize) -> None:
         self.layers, self.size, self.traits = layers, size, CacheTraits.of(layers)
         set_variables({"LLAMA_ATTN_ROT_DISABLE": str(int(has_unlike_heads(layers.header)))})  # read for each context
+        self.kv_format: KvFormat = _usable_format(layers, size.kv_format)
         with logged_lines() as lines:
-            self._range = RangeContext(layers, _parameters(size, _usable_format(layers, size.kv_format)))
+            self._range = RangeContext(layers, _parameters(size, self.kv_format))
+        first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)  # others only probed the graph
+        self.memories = logged_memories(lines[first:])
+        self._scratch_id = size.sequences if self.traits.has_state else MOST_SEQUENCES
         self._pointer: Any = self._range.context
         self._memory: Any = lc.llama_get_memory(self._pointer)
         self._thread_count = 0
-        self.buffer_bytes = _buffer_bytes(lines)
+        self.buffer_bytes = _buffer_bytes(lines[first:])
         """KV cache, states, compute buffers and outputs, on all devices."""
 
     def close(self) -> None:
@@ -137,6 +138,31 @@ class Context:
         read = lc.llama_state_seq_set_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
         return read == len(state) > 0
 
+    def save_range(self, seq_id: int, start: int, end: int) -> State:
+        """The cells of the positions `[start, end)`, without a recurrent state. Only their rows are copied."""
+        scratch, has_state = self._scratch_id, self.traits.has_state
+        no_state = self.save(scratch, only_state=True) if has_state else None
+        # A hybrid memory with an indexer, which follows its recurrent states, aborts unless a whole sequence is shared.
+        shares_all = has_state and self.memories[-1].kind != "recurrent"
+        lc.llama_memory_seq_cp(self._memory, seq_id, scratch, *((-1, -1) if shares_all else (start, end)))
+        try:
+            if no_state is not None:  # the state is shared whatever the range
+                self.load(scratch, no_state, only_state=True)
+            if shares_all:
+                lc.llama_memory_seq_rm(self._memory, scratch, 0, start)
+                self.remove(scratch, end)
+            return self.save(scratch)
+        finally:
+            self.remove(scratch)
+
+    def append(self, seq_id: int, state: State) -> bool:
+        """Add the cells of `state` to a sequence, whose recurrent state it replaces. False as in `load`."""
+        is_loaded = self.load(self._scratch_id, state)
+        if is_loaded:
+            self.share(self._scratch_id, seq_id)
+        self.remove(self._scratch_id)
+        return is_loaded
+
 
 @cache
 def _threads() -> DecodeThreads:
@@ -164,8 +190,7 @@ def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
 
 def _buffer_bytes(lines: list[str]) -> int:
     """The log is the only C interface to these sizes. A buffer that is reserved again counts with its last size."""
-    first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)  # earlier ones only probed the graph
-    sizes = [(line[: found.start()], float(found[1])) for line in lines[first:] if (found := _BUFFER.search(line))]
+    sizes = [(line[: found.start()], float(found[1])) for line in lines if (found := _BUFFER.search(line))]
     caches = sum(size for name, size in sizes if "compute" not in name)
     return int(MIB * (caches + sum({name: size for name, size in sizes if "compute" in name}.values())))
 

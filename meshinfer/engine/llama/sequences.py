@@ -19,9 +19,10 @@ from dataclasses import dataclass
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array
-from meshinfer.engine.llama.context import Context, State
+from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.layer_range import Logits
 from meshinfer.engine.llama.library import failure
+from meshinfer.engine.llama.state_format import State
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -154,25 +155,29 @@ class SequenceTable:
         assert cache.seq_id is not None
         return StateSnapshot(cache.length, self.context.save(cache.seq_id, only_state=True))
 
-    def save(self, cache: KvSequence) -> State:
-        """All of a cache, in llama.cpp's format."""
-        self.prepare([cache], 0)
+    def saved_range(self, cache: KvSequence, start: int, end: int) -> State:
+        """A saved sequence with at least the positions `[start, end)` of a cache. No cache moves or counts as used."""
+        if cache.parked:
+            return cache.parked.state
         assert cache.seq_id is not None
-        return self.context.save(cache.seq_id)
+        return self.context.save_range(cache.seq_id, start, end)
 
-    def load(self, cache: KvSequence, state: State, length: int) -> bool:
-        """Replace the content of a cache by what `save` gave. False if that is not valid here; the cache is then empty."""
-        self.go_back(cache, 0)
-        if not 0 < length <= self.context.size.cells:
-            return False
-        self.prepare([cache], length)
+    def saved_state(self, cache: KvSequence) -> tuple[State, bool]:
+        """The same for its recurrent states and sliding windows, and whether they were saved with `only_state`."""
+        if parked := cache.parked:
+            return (parked.snapshot.state, True) if parked.snapshot else (parked.state, False)
         assert cache.seq_id is not None
-        is_valid = self.context.load(cache.seq_id, state) and self.context.length(cache.seq_id) == length
-        if is_valid:
-            cache.length = length
-        else:
-            self._release(cache)
-        return is_valid
+        return self.context.save(cache.seq_id, only_state=True), True
+
+    def append(self, cache: KvSequence, state: State, length: int) -> None:
+        """Extend a cache to `length` tokens by the cells in `state`. Raises ProtocolError if the pool is too small."""
+        if length > self.context.size.cells:
+            raise ProtocolError(f"a KV cache of {length} tokens", expected=f"at most {self.context.size.cells}")
+        self.prepare([cache], length - cache.length)
+        assert cache.seq_id is not None
+        if not self.context.append(cache.seq_id, state):
+            raise failure("llama.cpp cannot load a block", ProtocolError)
+        cache.length = length
 
     def pin_window(self, cache: KvSequence | None) -> None:
         """Keep the cells of this cache's sliding windows as they are now, until the next call.

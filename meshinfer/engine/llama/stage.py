@@ -13,21 +13,23 @@ few architectures.
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.caches.blocks import Block
 from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
+from meshinfer.engine.llama.block_codec import BlockCodec
 from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context, ContextSize
 from meshinfer.engine.llama.draft_model import LlamaDraftModel
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
+from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
 from meshinfer.pipeline.prompt_lookup import MOST_GUESSED
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
@@ -44,8 +46,6 @@ CACHED_SEQUENCES = 16
 _MOST_REPEATED = 4
 """Accepted tokens that may join a speculative step. They run once more after each further rejection, and on a CPU four tokens
 take about as long as a step of their own."""
-_EXPORT_HEADER = struct.Struct("<4I")
-"""First and last layer, first and last position; both ranges are half-open."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,25 +133,27 @@ class LlamaStage(PipelineStage):
 
     def _size(self, max_rows: int, context_tokens: int) -> ContextSize:
         traits = self._traits
-        pins_windows = bool(traits.window_tokens) and not traits.has_state and traits.shares_pool
+        has_spare_id = traits.shares_pool and not traits.is_truncatable
         sequences = max_rows + CACHED_SEQUENCES * traits.is_truncatable if traits.shares_pool else 1
         return ContextSize(
             cells=max_rows * context_tokens,
-            sequences=min(sequences, MOST_SEQUENCES - pins_windows),
+            sequences=min(sequences, MOST_SEQUENCES - has_spare_id),
             step_tokens=max(self._chunk_tokens, 1 + MOST_GUESSED),
             logit_rows=1 + MOST_GUESSED,
             kv_format=self._kv_format,
-            has_spare_id=pins_windows,
+            has_spare_id=has_spare_id,
         )
 
     def _measure_cache(self) -> None:
-        """Find the sizes of the KV cache by running two tokens. They are sums over all layers."""
+        """Find the sizes and the layout of the KV cache by running two tokens. The sizes are sums over all layers."""
         cache, context = KvSequence(self._table), self._table.context
         sizes: list[tuple[int, int]] = []
-        for _ in range(min(2, context.size.cells)):
+        for _ in range(min(SAMPLE_TOKENS, context.size.cells)):
             self._table.run([cache], *self._dummy_input(1), "last")
             assert cache.seq_id is not None
             sizes.append((context.saved_bytes(cache.seq_id), context.saved_bytes(cache.seq_id, only_state=True)))
+        self._codec = BlockCodec.detect(cache)
+        self.block_format = self._codec.format if self._codec else ""
         cache.shorten(0)
         (whole, state), (longer_whole, longer_state) = sizes[0], sizes[-1]
         window_bytes = longer_state - state
@@ -233,7 +235,7 @@ class LlamaStage(PipelineStage):
             return
         self._confirm()
         cache = self._running[step.control.rows[0][0]]
-        if self._table.context.size.has_spare_id:
+        if self._traits.shares_pool and not self._traits.has_state:
             self._table.prepare([cache], 0)
             self._table.pin_window(cache)
             self._verification = step
@@ -336,19 +338,28 @@ class LlamaStage(PipelineStage):
     def restore_snapshot(self, session: int, snapshot: StateSnapshot) -> None:
         snapshot.restore(self._running[session])
 
-    def export_cache(self, cache: KvSequence, start: int) -> bytes:
-        """llama.cpp saves only whole sequences, so the data also has the positions before `start`."""
-        header = _EXPORT_HEADER.pack(self._layers.start, self._layers.end, start, cache.length)
-        return b"".join((header, self._table.save(cache).data))
+    def export_block(self, source: KvSequence | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
+        cache = self._running.get(source) if isinstance(source, int) else source
+        if self._codec is None or cache is None or not 0 < end <= length == cache.length:
+            return None
+        return None if with_state and end < length else self._codec.export_block(cache, end, with_state=with_state)
 
-    def import_cache(self, cache: KvSequence, data: bytes) -> None:
-        size, expected = _EXPORT_HEADER.size, (self._layers.start, self._layers.end, cache.length)
-        *found, length = _EXPORT_HEADER.unpack_from(data.ljust(size))
-        if tuple(found) != expected or not self._table.load(cache, np.frombuffer(data, np.uint8, offset=size), length):
-            raise ProtocolError(
-                f"a KV cache of {len(data)} bytes",
-                expected="one of layers {} to {} from position {}, in this stage's format".format(*expected),
-            )
+    def import_blocks(self, blocks: Iterable[Block]) -> KvSequence:
+        if self._codec is None:
+            raise ProtocolError("blocks of KV cache", expected="none for this model")
+        cache, has_state = self.new_cache(), False
+        try:
+            for block in blocks:
+                if has_state or block.name.start != cache.length:
+                    raise ProtocolError(f"a block that ends at {block.name.end}", expected="the next one of a chain")
+                self._table.append(cache, self._codec.state_of(block), block.name.end)
+                has_state = block.name.with_state
+            if self.needs_snapshots and not has_state:
+                raise ProtocolError("a chain without a snapshot", expected="one in its last block")
+        except BaseException:
+            cache.shorten(0)
+            raise
+        return cache
 
 
 def _can_take(control: StepControl, session: int, position: int, repeated: int) -> bool:

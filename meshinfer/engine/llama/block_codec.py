@@ -1,0 +1,173 @@
+"""Converts between a stage's sequences and blocks (`caches.blocks`), which have a payload for each layer of the model.
+
+    payload = header, then the rows of each of the layer's tensors by position, then token ids for a layer with n-gram embeddings
+
+| a tensor of      | has the rows of                                                    |
+| full attention   | the block's positions                                              |
+| a sliding window | the positions that the next token reads, in a block `with_state`   |
+| a recurrent layer| its state, in a block `with_state`                                 |
+
+A payload depends neither on the cuts, nor on the device, nor on the order of the cells. The caches of a slice's placeholders are
+never read, so they are left out and come back as zeros. DeepSeek V4 saves its compressed caches in a format of its own: it has no blocks.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+import sys
+import zlib
+from collections.abc import Sequence
+from typing import Any, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.caches.blocks import Block, block_start
+from meshinfer.engine.llama.context import Context
+from meshinfer.engine.llama.cuts import NGRAM_LAYERS, legal_cuts
+from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.sequences import KvSequence
+from meshinfer.engine.llama.slices import LayerRole
+from meshinfer.engine.llama.state_format import NO_CELLS, Cells, MemoryKind, Rows, StateLayout
+
+log = logging.getLogger(__name__)
+
+_PAYLOAD_VERSION = 1
+_HEADER = struct.Struct("<4I")
+"""The layer, the block's end, whether it has a state, and a checksum of the types and widths of the layer's tensors."""
+_CHUNKED = frozenset({"llama4"})
+"""Their windows do not slide: each begins at a multiple of its size."""
+
+
+class BlockCodec:
+    """For the contexts of one range of layers and one KV format."""
+
+    def __init__(self, context: Context, layout: StateLayout) -> None:
+        layers = context.layers
+        self._layout, self._vocab_size = layout, layers.vocab_size
+        self._window_tokens, self._is_chunked = context.traits.window_tokens, layers.header.architecture in _CHUNKED
+        self._ngram_layers: Sequence[int] = layers.header.get(NGRAM_LAYERS, ())
+        self._places: dict[int, list[tuple[int, int]]] = {layer: [] for layer in range(layers.start, layers.end)}
+        """The section and index of each layer's tensors."""
+        self._checksums = dict.fromkeys(self._places, 0)
+        owners = _owners(layers, {tensor.layer for section in layout.sections for tensor in section.tensors})
+        for number, section in enumerate(layout.sections):
+            for index, tensor in enumerate(section.tensors):
+                if (layer := owners.get(tensor.layer)) is not None:
+                    self._places[layer].append((number, index))
+                    description = section.kind.encode() + section.rotation + tensor.header
+                    self._checksums[layer] = zlib.crc32(description, self._checksums[layer])
+        versions = f"{sys.modules['llama_cpp'].__version__}/{_PAYLOAD_VERSION}"
+        self.format = f"{context.kv_format} {versions}"
+        """The binding's version fixes that of llama.cpp and its state format. Another one may cache other values in the same layout."""
+
+    @classmethod
+    def detect(cls, sample: KvSequence) -> Self | None:
+        """From a sequence of `SAMPLE_TOKENS` in its context. None if llama.cpp saves it in an unknown layout."""
+        context, seq_id = sample.table.context, sample.seq_id
+        assert seq_id is not None
+        layers = context.layers
+        ngram_layers = _slice_value(layers, NGRAM_LAYERS) or ()
+        samples = context.save(seq_id), context.save(seq_id, only_state=True)
+        if (layout := StateLayout.detect(context.memories, ngram_layers, *samples)) is None:
+            log.info("the KV cache of %s models cannot be stored on disk", layers.header.architecture)
+            return None
+        return cls(context, layout)
+
+    def _positions(self, kind: MemoryKind, end: int, *, with_state: bool) -> range:
+        """The positions of a block's cells in a section. A window has at least one: llama.cpp reads the length from it."""
+        if kind == "full":
+            return range(block_start(end), end)
+        if not with_state:
+            return range(0)
+        if kind == "recurrent":
+            return range(end - 1, end)
+        first = end - end % self._window_tokens if self._is_chunked else end + 1 - self._window_tokens
+        return range(min(max(0, first), end - 1), end)
+
+    def export_block(self, cache: KvSequence, end: int, *, with_state: bool) -> list[bytes] | None:
+        """As `EngineStage.export_block`. None if the cache lacks a cell of the block."""
+        sections = self._layout.sections
+        content = self._layout.read(cache.table.saved_range(cache, block_start(end), end))
+        if with_state:
+            state, only_state = cache.table.saved_state(cache)
+            others = self._layout.read(state, only_state=only_state)
+            content = [(content if each.kind == "full" else others)[at] for at, each in enumerate(sections)]
+        chosen: list[slice | NDArray[np.intp]] = []
+        for section, cells in zip(sections, content, strict=True):
+            if (found := _find(cells.positions, self._positions(section.kind, end, with_state=with_state))) is None:
+                return None
+            chosen.append(found)
+        payloads: list[bytes] = []
+        for layer, places in self._places.items():
+            rows = [content[at].rows[index][chosen[at]] for at, index in places if content[at].rows]
+            tokens = [content[0].tokens[chosen[0]]] * (layer in self._ngram_layers)
+            header = _HEADER.pack(layer, end, with_state, self._checksums[layer])
+            payloads.append(b"".join((header, *(np.ascontiguousarray(each).data for each in (*rows, *tokens)))))
+        return payloads
+
+    def state_of(self, block: Block) -> NDArray[np.uint8]:
+        """A block's cells as llama.cpp loads them. Raises ProtocolError if it is not one of these layers in this format."""
+        if list(block.layers) != list(self._places):
+            raise ProtocolError(f"a block of the layers {block.layers}", expected=f"{list(self._places)}")
+        end, with_state, sections = block.name.end, block.name.with_state, self._layout.sections
+        positions = [self._positions(section.kind, end, with_state=with_state) for section in sections]
+        rows: dict[tuple[int, int], Rows] = {}
+        tokens = np.zeros(end - block.name.start, np.int32)
+        for (layer, places), payload in zip(self._places.items(), block.payloads, strict=True):
+            sizes = [len(positions[at]) * sections[at].tensors[index].row_bytes for at, index in places]
+            sizes = [_HEADER.size, *sizes, tokens.nbytes * (layer in self._ngram_layers)]
+            header = _HEADER.pack(layer, end, with_state, self._checksums[layer])
+            if len(payload) != sum(sizes) or payload[: _HEADER.size] != header:
+                raise ProtocolError(
+                    f"a payload of {len(payload)} bytes",
+                    expected=f"{sum(sizes)} bytes of layer {layer} up to position {end}, in the format {self.format}",
+                )
+            _, *parts, ids = np.split(np.frombuffer(payload, np.uint8), np.cumsum(sizes[:-1]))
+            for (at, index), part in zip(places, parts, strict=True):
+                rows[at, index] = sections[at].tensors[index].rows(part, len(positions[at]))
+            tokens = ids.view(np.int32) if len(ids) else tokens
+        if tokens.min() < 0 or tokens.max() >= self._vocab_size:
+            raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
+        return self._layout.write([self._cells(at, each, tokens, rows) for at, each in enumerate(positions)])
+
+    def _cells(self, at: int, positions: range, tokens: NDArray[np.int32], rows: dict[tuple[int, int], Rows]) -> Cells:
+        section, count = self._layout.sections[at], len(positions)
+        if not count:
+            return NO_CELLS
+        return Cells(
+            np.arange(positions.start, positions.stop, dtype=np.int32),
+            tokens if section.kind == "full" else np.zeros(count, np.int32),
+            [
+                rows[at, index] if (at, index) in rows else each.rows(np.zeros(count * each.row_bytes, np.uint8), count)
+                for index, each in enumerate(section.tensors)
+            ],
+        )
+
+
+def _find(positions: NDArray[np.int32], wanted: range) -> slice | NDArray[np.intp] | None:
+    """The cells of the `wanted` positions, in their order. A slice if possible, which copies nothing. None if one is missing."""
+    (cells,) = np.nonzero((positions >= wanted.start) & (positions < wanted.stop))
+    cells = cells[np.argsort(positions[cells])]
+    if not np.array_equal(positions[cells], np.arange(wanted.start, wanted.stop)):
+        return None
+    return slice(cells[0], cells[-1] + 1) if len(cells) and (np.diff(cells) == 1).all() else cells
+
+
+def _owners(layers: LayerRange, cached: set[int]) -> dict[int, int]:
+    """The model's layer for each of llama.cpp's that has a cache. Placeholders and MTP blocks have none."""
+    in_slice = layers.slice.layers
+    owners = {place: layer.original for place, layer in enumerate(in_slice) if layer.role is LayerRole.OWN}
+    further = [place for place in cached if place >= len(in_slice)]
+    if loop_end := _slice_value(layers, "loop.end"):  # each further pass has caches of its own
+        loop = range(_slice_value(layers, "loop.start"), loop_end)
+        owners |= {place: owners[loop[(place - len(in_slice)) % len(loop)]] for place in further}
+    elif further and not legal_cuts(layers.header):
+        owners |= dict.fromkeys(further, layers.end - 1)
+    return owners
+
+
+def _slice_value(layers: LayerRange, key: str) -> Any:
+    return layers.slice.metadata.get(f"{layers.header.architecture}.{key}", (None,))[0]
