@@ -17,7 +17,7 @@ import logging
 import struct
 import sys
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 import numpy as np
@@ -30,7 +30,7 @@ from meshinfer.engine.llama.cuts import NGRAM_LAYERS, legal_cuts
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.sequences import KvSequence
 from meshinfer.engine.llama.slices import LayerRole
-from meshinfer.engine.llama.state_format import NO_CELLS, Cells, MemoryKind, Rows, StateLayout
+from meshinfer.engine.llama.state_format import NO_CELLS, Cells, MemoryKind, Rows, State, StateLayout
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +108,18 @@ class BlockCodec:
             payloads.append(b"".join((header, *(np.ascontiguousarray(each).data for each in (*rows, *tokens)))))
         return payloads
 
-    def state_of(self, block: Block) -> NDArray[np.uint8]:
+    def import_blocks(self, cache: KvSequence, blocks: Iterable[Block]) -> None:
+        """Fill an empty cache, one block at a time. Raises as `EngineStage.import_blocks` does."""
+        has_state = False
+        for block in blocks:
+            if has_state or block.name.start != cache.length:
+                raise ProtocolError(f"a block that ends at {block.name.end}", expected="the next one of a chain")
+            cache.table.append(cache, self._state_of(block), block.name.end)
+            has_state = block.name.with_state
+        if not (has_state or cache.table.context.traits.is_truncatable):
+            raise ProtocolError("a chain without a snapshot", expected="one in its last block")
+
+    def _state_of(self, block: Block) -> State:
         """A block's cells as llama.cpp loads them. Raises ProtocolError if it is not one of these layers in this format."""
         if list(block.layers) != list(self._places):
             raise ProtocolError(f"a block of the layers {block.layers}", expected=f"{list(self._places)}")

@@ -347,15 +347,9 @@ class LlamaStage(PipelineStage):
     def import_blocks(self, blocks: Iterable[Block]) -> KvSequence:
         if self._codec is None:
             raise ProtocolError("blocks of KV cache", expected="none for this model")
-        cache, has_state = self.new_cache(), False
+        cache = self.new_cache()
         try:
-            for block in blocks:
-                if has_state or block.name.start != cache.length:
-                    raise ProtocolError(f"a block that ends at {block.name.end}", expected="the next one of a chain")
-                self._table.append(cache, self._codec.state_of(block), block.name.end)
-                has_state = block.name.with_state
-            if self.needs_snapshots and not has_state:
-                raise ProtocolError("a chain without a snapshot", expected="one in its last block")
+            self._codec.import_blocks(cache, blocks)
         except BaseException:
             cache.shorten(0)
             raise
