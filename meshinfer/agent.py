@@ -30,7 +30,7 @@ from meshinfer.base.errors import FileInUse, MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.ticks import begin_ticks, sleep_to_tick
-from meshinfer.caches.store import BlockStore, open_store
+from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard, build_version
@@ -141,6 +141,7 @@ async def run_agent(
     *,
     further: FurtherNode | None = None,
     patience: trio.CancelScope | None = None,
+    save_setting: Callable[[str, object], None] | None = None,
 ) -> None:
     """Run this node until cancelled, then leave the mesh and end every runner, which takes up to a minute.
 
@@ -154,6 +155,7 @@ async def run_agent(
             on purpose.
         further: set if another agent has started this one for a further GPU.
         patience: limits the departure's wait for hand-overs and responses.
+        save_setting: stores a setting that a user has changed through the API, for later starts. Called in a thread.
 
     Raises:
         BadInput: the home or a port is in use, or a key or identity file is damaged.
@@ -176,7 +178,7 @@ async def run_agent(
         models_home = further.main_home if further else settings.home
         store = ModelStore(settings.models_path, models_home)
         parts = PartStore(settings.models_path, models_home, gpu=further.gpu.uuid if further else "")
-        blocks = await trio.to_thread.run_sync(open_store, models_home, settings.cache_limits)
+        blocks = BlockStore(cache_directory(models_home))
         transfers = Transfers()
         shared_port = SharedPort()
         transport = Libp2pTransport(
@@ -190,7 +192,7 @@ async def run_agent(
             shared_port,
         )
         card = _first_card(transport.node_id, name, settings, machine, store, parts)
-        card = replace(card, main_node_id=further.main_node_id if further else "", stores_cache=blocks.limits.enabled)
+        card = replace(card, main_node_id=further.main_node_id if further else "")
         if settings.trust_lan:
             card = replace(card, mlx_channels=await trio.to_thread.run_sync(mlx_channels))
         own_card = OwnCard(card, settings.home)
@@ -222,7 +224,10 @@ async def run_agent(
             transfers,
             warnings,
             blocks,
+            membership.key.mesh_id,
         )
+        if save_setting and serving.cache:
+            serving.cache.save_switch = partial(save_setting, "disk_cache")
         this_node, runners = serving.this_node, serving.seats.runners
         memory = UsableMemory(
             settings,
@@ -395,6 +400,7 @@ def _make_serving(
     transfers: Transfers,
     warnings: RecentWarnings,
     blocks: BlockStore,
+    mesh_id: str,
 ) -> tuple[Serving, ServingBackend, ModelFiles, Spreading]:
     def part_info(model_id: ModelId) -> ModelInfo | None:
         part = parts.find(model_id)
@@ -433,6 +439,7 @@ def _make_serving(
         origin_certificate_der=certificate.der,
         shared_port=shared_port,
         block_store=blocks,
+        mesh_id=mesh_id,
     )
     serving = Serving.of(this_node)
 

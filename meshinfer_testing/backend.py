@@ -11,7 +11,7 @@ Not modelled: memory that changes over time, changing links, longer prefill for 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -24,14 +24,19 @@ from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
+from meshinfer.caches.blocks import Block, BlockNames, CacheKind
+from meshinfer.caches.privacy import CachePrivacy
+from meshinfer.caches.store import BlockStore, CacheLimits
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.cache_control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
@@ -102,6 +107,7 @@ class FakeBackend:
         """The nodes that have each model's files."""
         self.pulls = Pulls(self._get)
         """Its `run` has to run for pulls."""
+        self.cache = FakeCaches(self, directory)
 
     # --- state of the mesh ----------------------------------------------------------------------
 
@@ -364,6 +370,47 @@ class FakeBackend:
             return Generated(index, token_id, cached_tokens=cached_tokens, node_ids=NODE_IDS)
         others = tuple((position, -float(position + 1)) for position in range(wanted))
         return Generated(index, token_id, -0.25 * (1 + index % 4), others, cached_tokens, node_ids=NODE_IDS)
+
+
+class FakeCaches:
+    """Implements `api.backend.MeshCaches`, with a real store in memory for each node."""
+
+    def __init__(self, backend: FakeBackend, directory: Path) -> None:
+        self._backend = backend
+        self.failures: dict[NodeId, MeshinferError] = {}
+        """Of calls to these nodes."""
+        self.stores = {node: BlockStore(None) for node in NODE_IDS}
+        self._nodes = {
+            node: CachePrivacy(store, directory / node, CacheLimits()) for node, store in self.stores.items()
+        }
+
+    def fill(self, node: NodeId, model_id: ModelId = MODEL_ID) -> None:
+        """Store a block of about 1 MiB."""
+        name = BlockNames([1, 2, 3]).name(3)
+        assert self.stores[node].put(Block(CacheKind(model_id, model_id, "mlx", "f16"), name, 0, [bytes(MIB)]))
+
+    async def reports(self, nodes: Collection[NodeId]) -> CacheReports:
+        await trio.lowlevel.checkpoint()
+        return {node: self.failures.get(node) or self._nodes[node].report() for node in nodes if node in self._nodes}
+
+    async def clear(self, model_id: str, node: NodeId | None) -> CacheReports:
+        if node is None:
+            return await self._decide(self._nodes[NODE_IDS[0]].rules.cleared(model_id, 1))
+        self._nodes[node].clear(model_id)
+        return await self.reports((node,))
+
+    async def switch_mesh(self, *, on: bool) -> CacheReports:
+        return await self._decide(self._nodes[NODE_IDS[0]].rules.switched(on=on, now_ms=1))
+
+    async def switch_node(self, *, on: bool) -> CacheReports:
+        self._nodes[NODE_IDS[0]].switch(on=on)
+        return await self.reports(NODE_IDS[:1])
+
+    async def _decide(self, rules: CacheRules) -> CacheReports:
+        for node in self._nodes.keys() - self.failures.keys():
+            self._nodes[node].adopt(rules)
+            self._backend.set_card(node, cache_rules=rules)
+        return await self.reports(NODE_IDS)
 
 
 def _random_number(prompt_ids: tuple[int, ...], seed: int, position: int) -> int:

@@ -22,6 +22,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshinfer.api.admin.cache import CacheApi
 from meshinfer.api.admin.events import EventsApi
 from meshinfer.api.admin.health import HealthApi
 from meshinfer.api.admin.instances import ControlApi
@@ -89,6 +90,7 @@ def make_app(backend: Backend, settings: Settings, library: TextLibrary | None =
         *FetchingApi(backend).routes(),
         *PullingApi(backend, settings).routes(),
         *ControlApi(backend, settings).routes(),
+        *CacheApi(backend).routes(),
         *HealthApi(backend, metrics).routes(),
         *EventsApi(backend, recent, key_needed=needs_key).routes(),
         *InvitationApi(backend, settings).routes(),

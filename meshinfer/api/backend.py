@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +13,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.cache_control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream
@@ -89,6 +90,15 @@ class MemberEntry:
     """On this node's monotonic clock."""
 
 
+class MeshCaches(Protocol):
+    """The prefix caches of the mesh. `serving.cache_control.CacheControl` describes the methods."""
+
+    async def reports(self, nodes: Collection[NodeId]) -> CacheReports: ...
+    async def clear(self, model_id: str, node: NodeId | None) -> CacheReports: ...
+    async def switch_mesh(self, *, on: bool) -> CacheReports: ...
+    async def switch_node(self, *, on: bool) -> CacheReports: ...
+
+
 class Backend(Protocol):
     """What the HTTP API needs from the agent. Errors are `MeshinferError`s."""
 
@@ -144,6 +154,9 @@ class Backend(Protocol):
     def pulls(self) -> Pulls:
         """Pulls models to this node, from other nodes or the hub."""
         ...
+
+    @property
+    def cache(self) -> MeshCaches: ...
 
     async def cancel_pull(self, model_id: ModelId, node_id: NodeId) -> bool:
         """End the pull of a model on any node. False if its agent runs none."""

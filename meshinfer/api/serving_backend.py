@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from meshinfer.api.admin.recent_warnings import Warned
-from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
+from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, ModelEntry, RunnerEntry
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.models.progress import Progress
@@ -55,6 +55,11 @@ class ServingBackend:
     @property
     def node_id(self) -> NodeId:
         return self._this_node.node_id
+
+    @property
+    def cache(self) -> MeshCaches:
+        assert self._serving.cache is not None
+        return self._serving.cache
 
     def topology(self) -> Topology:
         return self._this_node.mesh.topology()

@@ -26,9 +26,8 @@ from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
 from meshinfer.caches.index import BlockEntry, Index, ModelUsage, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
 from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, State, Storage
-from meshinfer.system.files import remove_tree
 
-__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage", "cache_directory", "open_store"]
+__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage", "cache_directory"]
 
 log = logging.getLogger(__name__)
 
@@ -331,19 +330,6 @@ class BlockStore:
 
 def cache_directory(home: Path) -> Path:
     return home.absolute() / "prefix-cache"
-
-
-def open_store(home: Path, limits: CacheLimits) -> BlockStore:
-    """The store of an agent that starts with these settings. Blocks.
-
-    A node whose cache is off has no directory. Otherwise the switch stays as it was, because the mesh may have turned it off.
-    """
-    store = BlockStore(cache_directory(home))
-    store.set_limits(replace(limits, enabled=limits.enabled and store.limits.enabled))
-    if limits.enabled:
-        return store
-    remove_tree(cache_directory(home), ignore_errors=True)
-    return BlockStore.switched_off()
 
 
 class _Unavailable(Exception):

@@ -439,7 +439,12 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
                 nursery.start_soon(_cancel_at_end_of_stdin, nursery.cancel_scope)
             on_change = None if as_json else tell
             await run_agent(
-                settings, lambda step: steps.tell(f"starting: {step} …"), show, on_change, patience=patience
+                settings,
+                lambda step: steps.tell(f"starting: {step} …"),
+                show,
+                on_change,
+                patience=patience,
+                save_setting=partial(store, settings.home),
             )
             nursery.cancel_scope.cancel()
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import trio
 
 from meshinfer.base.ids import InstanceId
+from meshinfer.serving.cache_control import CacheControl
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
@@ -31,6 +32,7 @@ class Serving(NamedTuple):
     channels: RunnerChannels
     sessions: Sessions
     demand: Demand | None = None
+    cache: CacheControl | None = None
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -40,7 +42,8 @@ class Serving(NamedTuple):
         seats.on_deletion = client.loads.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels), Demand(this_node, client, seats.sessions)
-        return cls(this_node, seats, planner, client, channels, sessions, demand)
+        cache = CacheControl(this_node, seats.runners.clear_caches)
+        return cls(this_node, seats, planner, client, channels, sessions, demand, cache)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
@@ -90,5 +93,7 @@ class Serving(NamedTuple):
             nursery.start_soon(SlowPlacements(self.this_node, self.planner).run, name="slow placements")
             if self.demand is not None:
                 nursery.start_soon(self.demand.run, name="demand")
+            if self.cache is not None:
+                nursery.start_soon(self.cache.run, name="cache rules")
             nursery.start_soon(self.channels.run, name="channels to runners")
             nursery.start_soon(self.sessions.run, name="sessions")

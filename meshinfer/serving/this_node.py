@@ -107,6 +107,7 @@ class ThisNode:
     """Runners whose channels may arrive at this agent's port."""
     block_store: BlockStore = field(default_factory=BlockStore.switched_off)
     """The prefix cache on disk. Its methods block, so call them `in_thread`."""
+    mesh_id: str = ""
 
     async def seat_path(
         self,

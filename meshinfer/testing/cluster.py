@@ -145,6 +145,8 @@ class Cluster:
         self._rng = rng
         self._clocks = dict(clocks or {})
         self._settings = dict(settings or {})
+        self._cache_switches: dict[Path, bool] = {}
+        """By home, in place of its settings file."""
         self._mlx_channels = mlx_channels
         self._equip = equip
         self._memory_bytes = memory_bytes
@@ -173,9 +175,7 @@ class Cluster:
         transport = self.network.add(name)
         others = self.live() or self.nodes
         seeds = others[0].transport.addresses() if others else ()
-        blocks = self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
-        limits = Settings(home=home, **self._settings).cache_limits
-        blocks.set_limits(replace(limits, enabled=limits.enabled and blocks.limits.enabled))
+        self.fabric.block_stores.setdefault(transport.node_id, BlockStore(None, shared_time))
         card = replace(
             node_card(name, self._memory_bytes, holds=()),
             node_id=transport.node_id,
@@ -185,7 +185,7 @@ class Cluster:
             encodes_activations=True,
             rolls_back=True,
             tensor_groups=True,
-            stores_cache=blocks.limits.enabled,
+            stores_cache=True,
             mlx_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )
@@ -297,6 +297,8 @@ class Cluster:
 
     def _serving(self, transport: SimTransport, mesh: Mesh, own_card: OwnCard, home: Path) -> Serving:
         settings = Settings(home=home, **self._settings)
+        is_on = self._cache_switches.get(home, settings.disk_cache and own_card.card.stores_cache)
+        settings = replace(settings, disk_cache=is_on)
         files = (ModelFile("config.json", 1, "0" * 64),)
 
         def local(model_id: ModelId) -> ModelInfo | None:
@@ -321,7 +323,10 @@ class Cluster:
             in_thread=at_once,
             block_store=self.fabric.block_stores[transport.node_id],
         )
-        return Serving.of(this_node)
+        serving = Serving.of(this_node)
+        assert serving.cache is not None
+        serving.cache.save_switch = lambda on: self._cache_switches.update({home: on})
+        return serving
 
 
 def with_mesh(this_node: ThisNode, **methods: Callable[..., object]) -> ThisNode:

@@ -71,7 +71,7 @@ async def test_estimated_links_of_candidates_are_measured(tmp_path: Path) -> Non
         settings=settings,
         transport=transport,
         mesh=cast(Any, mesh),
-        update_card=no,
+        update_card=lambda **_: None,
         model_cards=ModelCards(transport, no, lambda: topology, lambda _: ModelInfo(model.card, ()), 1.0),
         model_path=no,
         start_runner=no,

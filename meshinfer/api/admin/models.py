@@ -288,6 +288,8 @@ def follow_pull(
 async def delete_model(backend: Backend, model_id: ModelId) -> None:
     """Delete a model's files from this node. If it is loaded here and idle, its memory is freed first, on all nodes.
 
+    If no other node has the whole model, its prefix cache is cleared on all nodes.
+
     Raises:
         UnknownModel: it is not here.
         Refused: the model is serving requests.
@@ -297,7 +299,11 @@ async def delete_model(backend: Backend, model_id: ModelId) -> None:
     here = {backend.node_id, *(node.node_id for node in backend.topology().nodes if node.machine_id == backend.node_id)}
     if any(here.intersection(placement.node_ids) for placement in placements):
         await unload_idle(backend, model_id)
+    entries = (entry for entry in backend.models() if entry.model_id == model_id)
+    others = {node for entry in entries for node in entry.node_ids if node not in entry.part_bytes} - here
     await backend.remove_model(model_id)
+    if not others:  # nodes that only hold replicas of its cache would keep them
+        await backend.cache.clear(model_id, None)
 
 
 def pull_json(pull: Pull) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Attempts, Fr
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 
@@ -62,6 +63,7 @@ class Answering:
 
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request)
+        self._cache_rules = self.this_node.own_card().cache_rules
 
     async def run(self) -> None:
         """Make attempts until the response is complete; each continues where the one before ended.
@@ -200,7 +202,7 @@ class Answering:
             guesses=request.guesses,
             client=request.client,
             outline=request.outline,
-            stores_cache=request.shares_caches,
+            stores_cache=self._stores_cache(),
         )
         attempts.is_at_pool_end = ended = False
         try:
@@ -218,6 +220,12 @@ class Answering:
             return False
         await self.events.send(Finished(reason, instance.placement.node_ids))
         return True
+
+    def _stores_cache(self) -> bool:
+        """Whether the client and this node allow the KV cache on disks. A failover must not undo a clear."""
+        request, own = self.request, self.this_node.own_card()
+        is_cleared = not {ALL_MODELS, request.model_id}.isdisjoint(own.cache_rules.clears_since(self._cache_rules))
+        return request.shares_caches and request.stores_cache and own.stores_cache and not is_cleared
 
     async def _relay(
         self, records: trio.MemoryReceiveChannel[ReceivedRecord], channels: InstanceChannels

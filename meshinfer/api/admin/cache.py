@@ -1,0 +1,200 @@
+"""Shows, clears and switches the prefix cache on the disks of the mesh.
+
+| route         | |
+|---------------|----------------------------------------------------------------------------------------------|
+| GET /cache    | every node's cache by model, and how far the replicas are behind                             |
+| DELETE /cache | clears it on all nodes, also in memory. `?model=NAME` and `?node=bob` limit that             |
+| PUT /cache    | `{"enabled": false}` switches it off on this node, and with `"scope": "mesh"` on all of them |
+
+All three answer in the same form, with the nodes that they concern.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any, Literal, NotRequired
+
+from pydantic import BaseModel, ConfigDict
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.model_names import mesh_name
+from meshinfer.api.request_fields import ModelName, Strict, model_id_of, node_named, without_nulls
+from meshinfer.api.routing import Endpoints, route
+from meshinfer.api.validation import validated
+from meshinfer.base.errors import Refused, UnknownModel
+from meshinfer.base.ids import ModelId
+from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState
+from meshinfer.planning.replicas import replica_node
+from meshinfer.serving.cache_control import CacheReports
+from meshinfer.topology.cache_rules import ALL_MODELS
+
+_MAX_BODY_BYTES = 4096
+_GONE = {"dead": "it was lost", "left": "it has left"}
+
+
+class NodeCache(TypedDict):
+    """A node's own blocks and its replicas. A node of an earlier release has the state `unsupported`, and stores nothing."""
+
+    node_id: str
+    name: str
+    state: CacheState | Literal["unsupported"]
+    size_bytes: int
+    max_bytes: int
+    max_age_seconds: float
+    models: list[CachedModel]
+    freed_bytes: NotRequired[int]
+
+
+class UnreachedNode(TypedDict):
+    """A node that did not answer, or that was lost or has left in the last minutes."""
+
+    node_id: str
+    name: str
+    reason: str
+
+
+class Replica(TypedDict):
+    """The second copy of the KV cache of layers `[start, end)`, which `node_id` runs.
+
+    `tokens` is the length of the latest conversation there, and `behind_tokens` the most that the replica lacks of a recent one.
+    Both are up to 4 s old, and null without a working replica.
+    """
+
+    instance_id: str
+    model_id: str
+    seat_index: int
+    start: int
+    end: int
+    node_id: str
+    replica_node_id: str | None
+    tokens: int | None
+    behind_tokens: int | None
+
+
+class CacheAnswer(TypedDict):
+    mesh_enabled: bool
+    nodes: list[NodeCache]
+    unreached: list[UnreachedNode]
+    replicas: list[Replica]
+
+
+class _ClearQuery(BaseModel):
+    model_config = ConfigDict(extra="forbid")  # a misspelt name would clear everything
+
+    model: ModelName | None = None
+    """All models if it is left out."""
+    node: str | None = None
+    """Name or id of a node; the whole mesh if it is left out."""
+
+
+class _SwitchBody(Strict):
+    enabled: bool
+    """`false` also deletes what is stored."""
+    scope: Literal["node", "mesh"] = "node"
+    """A node stores only while its own switch and that of the mesh are on. Both survive restarts."""
+
+
+class CacheApi(Endpoints):
+    """The routes of the prefix cache."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    @route("GET", "/cache", answer=CacheAnswer)
+    async def _show(self, request: Request) -> Response:
+        """The prefix cache on the disk of every node, and its replicas."""
+        del request
+        return self._response(await self._backend.cache.reports(tuple(self._backend.topology().by_id)))
+
+    @route("DELETE", "/cache", answer=CacheAnswer, query=_ClearQuery)
+    async def _clear(self, request: Request) -> Response:
+        """Clear the prefix cache, on disks and in memory. Nodes that are away clear theirs when they return."""
+        query = validated(_ClearQuery, dict(request.query_params))
+        model_id = ALL_MODELS if query.model is None else await self._model_named(query.model)
+        node = None if query.node is None else node_named(self._backend.topology(), query.node, "node")
+        return self._response(await self._backend.cache.clear(model_id, node), has_cleared=True, of_mesh=node is None)
+
+    @route("PUT", "/cache", answer=CacheAnswer, body=_SwitchBody)
+    async def _switch(self, request: Request) -> Response:
+        """Switch the prefix cache on disk on or off, for this node or for the mesh."""
+        body = validated(_SwitchBody, without_nulls(await read_json_object(request, _MAX_BODY_BYTES)))
+        cache, of_mesh = self._backend.cache, body.scope == "mesh"
+        reports = await (cache.switch_mesh if of_mesh else cache.switch_node)(on=body.enabled)
+        return self._response(reports, has_cleared=not body.enabled, of_mesh=of_mesh)
+
+    async def _model_named(self, name: str) -> ModelId:
+        """A model of the mesh or of a cache. Any `owner/name` is accepted: a node that is away may have its blocks."""
+        known = [entry.model_id for entry in self._backend.models()]
+        if name not in known:
+            reports = await self._backend.cache.reports(tuple(self._backend.topology().by_id))
+            known += [each.model_id for one in reports.values() if isinstance(one, CacheReport) for each in one.models]
+        model_id = model_id_of(mesh_name(name, known), known)
+        if model_id not in known and "/" not in name:
+            raise UnknownModel(f"no node has {model_id} or a cache of it", do="GET /cache lists the cached models")
+        return model_id
+
+    def _response(self, reports: CacheReports, *, has_cleared: bool = False, of_mesh: bool = True) -> Response:
+        cards = self._backend.topology().by_id
+        nodes: list[dict[str, Any]] = []
+        unreached: list[UnreachedNode] = []
+        for node_id, report in reports.items():
+            name = cards[node_id].name if node_id in cards else node_id
+            if isinstance(report, CacheReport) and node_id in cards and cards[node_id].main_node_id:
+                continue  # a further GPU has no store of its own
+            if isinstance(report, CacheReport | Refused):
+                found = report if isinstance(report, CacheReport) else None
+                nodes.append({"node_id": node_id, "name": name, **node_cache(found, has_cleared=has_cleared)})
+            else:
+                unreached.append({"node_id": node_id, "name": name, "reason": "it does not answer"})
+        for member in self._backend.members() if of_mesh else ():
+            if member.node_id not in reports:
+                reason = _GONE.get(member.state, "it does not answer")
+                unreached.append({"node_id": member.node_id, "name": member.name or member.node_id, "reason": reason})
+        return JSONResponse(
+            {
+                "mesh_enabled": not cards[self._backend.node_id].cache_rules.is_off,
+                "nodes": sorted(nodes, key=lambda node: (node["name"], node["node_id"])),
+                "unreached": sorted(unreached, key=lambda node: (node["name"], node["node_id"])),
+                "replicas": self._replicas(),
+            }
+        )
+
+    def _replicas(self) -> list[Replica]:
+        topology = self._backend.topology()
+        replicas: list[Replica] = []
+        for instance in self._backend.instances():
+            placement = instance.placement
+            for index, seat in enumerate(placement.seats if instance.state == "ready" else ()):
+                holder = replica_node(placement, index, topology.nodes)
+                report = topology.by_id[holder].replica_of(placement.placement_id, index) if holder else None
+                replicas.append(
+                    {
+                        "instance_id": instance.instance_id,
+                        "model_id": placement.model_id,
+                        "seat_index": index,
+                        "start": seat.start,
+                        "end": seat.end,
+                        "node_id": seat.node_id,
+                        "replica_node_id": holder,
+                        "tokens": report.tokens if report else None,
+                        "behind_tokens": report.behind_tokens if report else None,
+                    }
+                )
+        return replicas
+
+
+def node_cache(report: CacheReport | None, *, has_cleared: bool) -> dict[str, Any]:
+    """A `NodeCache` without the node's id and name. None: the node has an earlier release."""
+    known = report or CacheReport("off_for_node", 0, 0.0, ())
+    return {
+        "state": report.state if report else "unsupported",
+        "size_bytes": sum(model.size_bytes for model in known.models),
+        "max_bytes": known.max_bytes,
+        "max_age_seconds": known.max_age_seconds,
+        "models": [asdict(model) for model in known.models],
+        **({"freed_bytes": known.freed_bytes} if has_cleared else {}),
+    }

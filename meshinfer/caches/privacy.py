@@ -1,0 +1,130 @@
+"""Applies the switches and clears of the prefix cache to one node's store, and remembers the mesh's rules.
+
+The agent does this while it runs (`serving.cache_control`), otherwise the command line does. All methods block.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+
+from meshinfer.base.bounds import finite, sized
+from meshinfer.base.ids import ModelId
+from meshinfer.base.wire_ids import WireModelId
+from meshinfer.caches.store import BlockStore, CacheLimits
+from meshinfer.system.files import write_atomically
+from meshinfer.topology.cache_rules import CacheRules
+from meshinfer.topology.card import Count
+
+log = logging.getLogger(__name__)
+
+FILE_NAME = "cache-rules.json"
+MOST_MODELS = 1024
+
+CacheState = Literal["on", "off_for_node", "off_for_mesh"]
+
+
+@dataclass(frozen=True, slots=True)
+class CachedModel:
+    """What a node stores of one model's KV caches."""
+
+    model_id: WireModelId
+    size_bytes: Count
+    blocks: Count
+    snapshots: Count
+    used_at: Annotated[float, finite(0)]
+    """Unix time."""
+
+
+@dataclass(frozen=True, slots=True)
+class CacheReport:
+    """A node's prefix cache on disk."""
+
+    state: CacheState
+    max_bytes: Count
+    max_age_seconds: Annotated[float, finite(0)]
+    models: Annotated[tuple[CachedModel, ...], sized(0, MOST_MODELS)]
+    freed_bytes: Count = 0
+    """By its last clear."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    mesh_id: str
+    rules: CacheRules
+
+
+class CachePrivacy:
+    """The switches of one store.
+
+    Args:
+        store: its limits are only changed by `enforce`, and by a change of a switch.
+        home: keeps the rules.
+        limits: of the node's settings. `enabled` is the node's own switch.
+        mesh_id: rules of another mesh are dropped, so that a laptop that joins clears nothing here. Empty: not known.
+    """
+
+    def __init__(self, store: BlockStore, home: Path, limits: CacheLimits, mesh_id: str = "") -> None:
+        self._store, self._path, self._limits = store, home / FILE_NAME, limits
+        stored = self._read()
+        self._mesh_id = mesh_id or stored.mesh_id
+        self.rules = stored.rules if stored.mesh_id in {"", self._mesh_id} else CacheRules()
+        """They change only after the store has followed them."""
+        self._freed_bytes = 0
+
+    @property
+    def state(self) -> CacheState:
+        if not self._limits.enabled:
+            return "off_for_node"
+        return "off_for_mesh" if self.rules.is_off else "on"
+
+    def enforce(self) -> None:
+        """Give the store its limits, which empties it if a switch is off."""
+        self._store.set_limits(replace(self._limits, enabled=self.state == "on"))
+
+    def switch(self, *, on: bool) -> None:
+        """Set the node's own switch."""
+        self._freed_bytes = 0 if on else self._store.size_bytes
+        self._limits = replace(self._limits, enabled=on)
+        self.enforce()
+
+    def clear(self, model_id: str) -> list[str]:
+        """Delete this node's blocks of a model, or of `ALL_MODELS`. Returns the same as `adopt`."""
+        self._freed_bytes = self._store.clear(ModelId(model_id) or None)
+        return [model_id]
+
+    def adopt(self, other: CacheRules) -> list[str]:
+        """Merge these rules into the node's own, and follow them. Returns the models that this has cleared."""
+        rules = self.rules.merged(other)
+        if rules == self.rules:
+            return []
+        if cleared := rules.clears_since(self.rules):
+            self._freed_bytes = sum(self._store.clear(ModelId(model_id) or None) for model_id in cleared)
+        if rules.is_off != self.rules.is_off:
+            self._store.set_limits(replace(self._limits, enabled=self._limits.enabled and not rules.is_off))
+        try:
+            write_atomically(self._path, msgspec.json.encode(_Stored(self._mesh_id, rules)))
+        except OSError as error:
+            log.warning("%s cannot be written, so only other nodes remember the cache's switch: %s", self._path, error)
+        self.rules = rules
+        return cleared
+
+    def report(self) -> CacheReport:
+        models = tuple(
+            CachedModel(each.model_id, each.size_bytes, each.blocks, each.snapshots, each.used_at)
+            for each in self._store.usage()[:MOST_MODELS]
+        )
+        return CacheReport(self.state, self._store.max_bytes, self._limits.max_age_seconds, models, self._freed_bytes)
+
+    def _read(self) -> _Stored:
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=_Stored)
+        except (FileNotFoundError, NotADirectoryError):
+            return _Stored("", CacheRules())
+        except (OSError, msgspec.MsgspecError) as error:
+            log.warning("%s cannot be read, so the prefix cache on disk counts as off: %s", self._path, error)
+            return _Stored("", CacheRules(switch=1))  # the oldest `off`: any switch of the mesh overrides it
