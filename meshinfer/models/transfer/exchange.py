@@ -46,7 +46,7 @@ from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceFil
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import MODEL_PIECES, ModelChunkRequest, ModelInfo, PiecesOffer, PiecesRequest, ShareRequest
+from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer, ModelChunkRequest, ModelInfo, PiecesOffer, PiecesRequest, ShareRequest
 
 log = logging.getLogger(__name__)
 
@@ -163,8 +163,7 @@ class PieceExchange:
                 return PiecesOffer(None)
             raise _not_stored(request)
         addresses = self._transport.addresses()
-        hosts = tuple(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses))
-        offer = self._server.offer_files(request.certificate_der, hosts[:MAX_HOSTS], PieceFiles.of(stored))
+        offer = self._server.offer_files(request.certificate_der, hosts_of(addresses), PieceFiles.of(stored))
         offer = replace(offer, shared_port=port_of(addresses))
         log.info("%s may fetch pieces of %s from this node", peer, request.model_id)
         index = encode(stored.index)
@@ -357,9 +356,7 @@ class PieceExchange:
                 failures.append(error)
                 return
             if reply.offer is not None:
-                known = self._best_host(node)
-                hosts = tuple(dict.fromkeys((known, *reply.offer.hosts) if known else reply.offer.hosts))
-                offer = replace(reply.offer, hosts=hosts[:MAX_HOSTS])
+                offer = with_host_first(reply.offer, self._best_host(node))
                 found.append(Holder(node, offer, reply.index_bytes, reply.index_checksum, reply.held, reply.hub_source))
 
         async with trio.open_nursery() as nursery:
@@ -391,6 +388,16 @@ class PieceExchange:
             return self.parts.begin(info, decode(PieceIndex, data, MAX_INDEX_BYTES), for_rank=for_rank)
 
         return await trio.to_thread.run_sync(begin)
+
+
+def hosts_of(addresses: Iterable[str]) -> tuple[str, ...]:
+    """The hosts for an offer, from a node's `host:port` addresses."""
+    return tuple(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses))[:MAX_HOSTS]
+
+
+def with_host_first(offer: ChannelOffer, host: str | None) -> ChannelOffer:
+    """The offer with the host at which its node is known to be reached as the first one."""
+    return replace(offer, hosts=tuple(dict.fromkeys((host, *offer.hosts)))[:MAX_HOSTS]) if host else offer
 
 
 # The largest models have 100,000 pieces. Iterating over them takes a tenth of a second, so these functions run in threads.

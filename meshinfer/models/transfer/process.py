@@ -1,4 +1,4 @@
-"""Sends and downloads pieces in a process of its own, so that gigabytes delay neither gossip nor inference.
+"""Sends and downloads pieces of files and blocks of KV cache in a process of its own, so that gigabytes delay neither gossip nor inference.
 
 In the agent, the threads of a transfer would share the GIL with the event loop. The process also has a low
 priority while runners of this node serve requests: on a CPU, a step takes 1.5 times as long beside a transfer that has
@@ -32,6 +32,7 @@ from meshinfer.base.threads import pause
 from meshinfer.base.units import MIB
 from meshinfer.models.parts import ModelPart, read_description
 from meshinfer.models.pieces import MAX_INDEX_BYTES, Piece, bits_of, numbers_in
+from meshinfer.models.transfer.blocks import BlocksReport, BlockTransfers, FetchBlocks, LookAtBlocks, OfferBlocks
 from meshinfer.models.transfer.download import (
     Download,
     DownloadOutcome,
@@ -115,7 +116,7 @@ class LookAtDownload:
 
 @dataclass(frozen=True, slots=True)
 class StopDownload:
-    """End a download."""
+    """End a download of pieces or of blocks."""
 
     number: int
 
@@ -144,8 +145,8 @@ class Failure:
     do: str
 
 
-REQUESTS = Registry(Begin, OfferFiles, TakeConnection, StartDownload, LookAtDownload, StopDownload)
-ANSWERS = Registry(ChannelOffer, DownloadReport, Done, Failure)
+REQUESTS = Registry(Begin, OfferFiles, TakeConnection, StartDownload, LookAtDownload, StopDownload, OfferBlocks, FetchBlocks, LookAtBlocks)
+ANSWERS = Registry(ChannelOffer, DownloadReport, BlocksReport, Done, Failure)
 
 
 # --- in the agent ----------------------------------------------------------------------------------
@@ -329,10 +330,11 @@ class _Worker:
         self._transfers = PieceTransfers(begin.bind_host, certificate)
         self._downloads: dict[int, tuple[Download, ModelPart, frozenset[int]]] = {}
         """With the pieces that the agent knows to be stored."""
+        self._blocks = BlockTransfers(self._transfers)
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._downloads) or self._transfers.is_serving
+        return bool(self._downloads) or self._blocks.is_busy or self._transfers.is_serving
 
     def handle(self, request: Any, connection: socket.socket | None) -> Any:
         match request:
@@ -346,6 +348,14 @@ class _Worker:
                 return self._report(request.number, request.network_share)
             case StopDownload(number) if number in self._downloads:
                 self._downloads.pop(number)[0].stop()
+            case OfferBlocks():
+                return self._blocks.offer(request)
+            case FetchBlocks():
+                self._blocks.fetch(request)
+            case LookAtBlocks(number):
+                return self._blocks.report(number)
+            case StopDownload(number):
+                self._blocks.stop(number)
             case _:
                 pass
         return Done()

@@ -1,0 +1,290 @@
+"""What other nodes' stores have for one seat, and which of it this node should fetch, in which order. Pure.
+
+A block that is new, or was used again, stands for its conversation: the whole chain up to it. So a conversation is looked at once
+for each use. What this node has evicted or cleared stays away, until its conversation continues.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import NamedTuple, TypeVar
+
+from meshinfer.base.errors import ProtocolError
+from meshinfer.base.ids import NodeId
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, CacheKind
+from meshinfer.models.transfer.blocks import WantedBlock
+from meshinfer.wire.blocks import BlockList, BlockPart, CacheScope
+
+MOST_BLOCKS = 65_536
+"""Eight million tokens, in about 50 MB of the agent's memory. Beyond it, the least recently used blocks are forgotten."""
+RECENT_SECONDS = 600.0
+"""A conversation is *recent* if it was used at most this long before the latest one."""
+SAME_USE_SECONDS = 2.0
+"""Times of use are computed from ages, so they vary with the delay of a reply."""
+TOUCH_SECONDS = 30.0
+"""A later use is recorded in this node's store only after this time: each new block is a use of up to thousands of others."""
+SNAPSHOTS_IN_SERIES = 2
+"""As in the store. Stages are at different positions when one is lost, so the latest snapshot alone may not be common to all."""
+
+T = TypeVar("T")
+Has = Callable[[CacheKind, BlockName, range], bool]
+"""`BlockStore.has` of this node."""
+
+
+class Key(NamedTuple):
+    kind: CacheKind
+    name: BlockName
+
+
+class _Copy(NamedTuple):
+    """One entry of another node's store."""
+
+    node_id: NodeId
+    first_layer: int
+    end_layer: int
+
+
+@dataclass(slots=True)
+class _Known:
+    """What is known of one block."""
+
+    sizes: dict[_Copy, int] = field(default_factory=dict)
+    series: str = ""
+    used_at: float = -math.inf
+    touched_at: float = -math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class Want:
+    """Layers of a block that this node lacks, and a node that has them."""
+
+    node_id: NodeId
+    kind: CacheKind
+    block: WantedBlock
+    size_bytes: int
+    """An estimate: layers differ in size."""
+    behind_tokens: int
+    """Tokens of its conversation that are computed again without it."""
+
+    @property
+    def key(self) -> Key:
+        return Key(self.kind, self.block.part.name)
+
+
+class Use(NamedTuple):
+    """Blocks that this node has, and that were used elsewhere."""
+
+    kind: CacheKind
+    names: list[BlockName]
+    used_at: float
+
+
+@dataclass(slots=True)
+class Comparison:
+    """The difference between other nodes' conversations and this node's store."""
+
+    wants: list[Want] = field(default_factory=list)
+    """The most recently used conversation first, and in each one parents before children."""
+    excess: list[Want] = field(default_factory=list)
+    """Missing too, but beyond the budget."""
+    uses: list[Use] = field(default_factory=list)
+
+
+class Catalogue:
+    """The listed blocks of one or several nodes. Times are on the clock of this node's store."""
+
+    def __init__(self, scope: CacheScope) -> None:
+        self._scope = scope
+        self._known: dict[Key, _Known] = {}
+        self._parents: dict[tuple[CacheKind, bytes], Key] = {}
+        """The blocks that can have children, by digest."""
+        self._snapshots: defaultdict[tuple[CacheKind, bytes], set[Key]] = defaultdict(set)
+        """By the digest of their parent."""
+        self._series: defaultdict[tuple[CacheKind, str], set[Key]] = defaultdict(set)
+        self._news: set[Key] = set()
+        self.used_at, self.tokens = -math.inf, 0
+        """The time and the length of the latest conversation."""
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._known
+
+    @property
+    def has_news(self) -> bool:
+        """Whether a conversation was used since the last comparison."""
+        return bool(self._news)
+
+    def add(self, node_id: NodeId, listed: BlockList, now: float) -> None:
+        """Note a node's list. Where several nodes have the same layers, the one that was added first sends them.
+
+        Raises:
+            ProtocolError: the list is invalid.
+        """
+        for block in listed.blocks:
+            if block.kind >= len(listed.kinds) or block.first_layer >= block.end_layer:
+                raise ProtocolError("a listed block has no kind or no layers")
+            key, used_at = Key(listed.kinds[block.kind], block.name), now - block.age_seconds
+            if not self._scope.covers(key.kind):
+                continue
+            known, copy = self._note(key, block.series), _Copy(node_id, block.first_layer, block.end_layer)
+            if copy not in known.sizes or used_at > known.used_at + SAME_USE_SECONDS:
+                self._news.add(key)
+                known.used_at = max(known.used_at, used_at)
+                self._note_use(key.name, used_at)
+            known.sizes[copy] = block.size_bytes
+            if block.series:
+                series = sorted(self._series[key.kind, block.series], key=lambda each: each.name.end)
+                for superseded in series[:-SNAPSHOTS_IN_SERIES]:
+                    self.forget(superseded)
+        if len(self._known) > MOST_BLOCKS:
+            for key in heapq.nlargest(MOST_BLOCKS // 8, self._known, key=self._order):
+                self.forget(key)
+
+    def forget(self, key: Key) -> None:
+        self._news.discard(key)
+        if (known := self._known.pop(key, None)) is None:
+            return
+        if key.name.with_state:
+            _discard(self._snapshots, (key.kind, key.name.parent), key)
+        else:
+            self._parents.pop((key.kind, key.name.digest), None)
+        _discard(self._series, (key.kind, known.series), key)
+
+    def forget_node(self, node_id: NodeId) -> None:
+        """That node's store was cleared."""
+        for key, known in list(self._known.items()):
+            known.sizes = {copy: size for copy, size in known.sizes.items() if copy.node_id != node_id}
+            if not known.sizes:
+                self.forget(key)
+        if not self._known:
+            self.used_at, self.tokens = -math.inf, 0
+
+    def compare(self, has: Has, *, since: float, most_bytes: float) -> Comparison:
+        """Compare the conversations that were used since the last call with this node's store.
+
+        Args:
+            has: looks into that store.
+            since: conversations that were last used up to this time are left out.
+            most_bytes: the budget for the conversations together, with the blocks that are here already.
+        """
+        found, seen, total_bytes = Comparison(), set[Key](), 0
+        news, self._news = sorted(self._news, key=self._order), set()
+        for tip in news:
+            used_at, held = self._known[tip].used_at, list[BlockName]()
+            if tip in seen or used_at <= since:
+                continue
+            for key in reversed(list(self._chain(tip, seen))):
+                known, missing = self._known[key], self._missing_layers(key, has)
+                seen.add(key)
+                known.used_at = max(known.used_at, used_at)
+                total_bytes += sum(self._size(known, *run) for run in self._senders(known, self._scope.layers))
+                if wants := self._wants(key, missing, tip, has):
+                    (found.wants if total_bytes <= most_bytes else found.excess).extend(wants)
+                elif used_at > known.touched_at + TOUCH_SECONDS:
+                    known.touched_at = used_at
+                    held.append(key.name)
+            if held:
+                found.uses.append(Use(tip.kind, held, used_at))
+        return found
+
+    def behind_tokens(self, wants: Iterable[Want]) -> int:
+        """Tokens of the recent conversations that are computed again while these blocks are missing."""
+        recent = [want for want in wants if want.block.used_at >= self.used_at - RECENT_SECONDS]
+        names = {want.key.name for want in recent if not want.key.name.with_state}
+        in_all = sum(name.end - name.start for name in names)
+        return max([in_all, *(want.behind_tokens for want in recent)])
+
+    def _note(self, key: Key, series: str) -> _Known:
+        known = self._known.setdefault(key, _Known())
+        if key.name.with_state:
+            self._snapshots[key.kind, key.name.parent].add(key)
+        elif key.name.end % BLOCK_TOKENS == 0:
+            self._parents[key.kind, key.name.digest] = key
+        if series != known.series:
+            _discard(self._series, (key.kind, known.series), key)
+            known.series = series
+        if series:
+            self._series[key.kind, series].add(key)
+        return known
+
+    def _note_use(self, name: BlockName, used_at: float) -> None:
+        if used_at > self.used_at + SAME_USE_SECONDS:
+            self.tokens = name.end
+        elif used_at >= self.used_at - SAME_USE_SECONDS:
+            self.tokens = max(self.tokens, name.end)
+        self.used_at = max(self.used_at, used_at)
+
+    def _order(self, key: Key) -> tuple[float, int, bytes, bool, str]:
+        return -self._known[key].used_at, -key.name.end, key.name.digest, key.name.with_state, key.kind.format
+
+    def _chain(self, tip: Key, seen: Collection[Key] = ()) -> Iterator[Key]:
+        """A block and its ancestors, as far as they are known and not `seen`."""
+        key: Key | None = tip
+        while key is not None and key not in seen:
+            yield key
+            parent = self._parents.get((key.kind, key.name.parent))
+            key = parent if parent and parent.name.end == key.name.start else None
+
+    def _missing_layers(self, key: Key, has: Has) -> range:
+        """From the first to the last layer that this node lacks."""
+        start, stop = self._scope.first_layer, self._scope.end_layer
+        if has(*key, range(start, stop)):
+            return range(0)
+        while start < stop and has(*key, range(start, start + 1)):
+            start += 1
+        while start < stop and has(*key, range(stop - 1, stop)):
+            stop -= 1
+        return range(start, stop)
+
+    def _wants(self, key: Key, layers: range, tip: Key, has: Has) -> list[Want]:
+        known, wants = self._known[key], list[Want]()
+        for node_id, run in self._senders(known, layers):
+            most_bytes = sum(size for copy, size in known.sizes.items() if copy.node_id == node_id)
+            block = WantedBlock(BlockPart(key.name, run.start, run.stop), most_bytes, known.used_at, known.series)
+            restored = self._last_snapshot(key, has) if key.name.with_state else key.name.start
+            wants.append(Want(node_id, key.kind, block, self._size(known, node_id, run), tip.name.end - restored))
+        return wants
+
+    def _last_snapshot(self, snapshot: Key, has: Has) -> int:
+        """The position of the last snapshot before this one that this node has. 0 if there is none."""
+        for key in self._chain(snapshot):
+            earlier = self._snapshots.get((key.kind, key.name.parent), ())
+            ends = [e.name.end for e in earlier if e.name.end < snapshot.name.end and has(*e, self._scope.layers)]
+            if ends:
+                return max(ends)
+        return 0
+
+    @staticmethod
+    def _senders(known: _Known, layers: range) -> Iterator[tuple[NodeId, range]]:
+        """Divides the layers among the nodes that have them."""
+
+        def sender(layer: int) -> NodeId | None:
+            return next((copy.node_id for copy in known.sizes if copy.first_layer <= layer < copy.end_layer), None)
+
+        if layers and (first := next(iter(known.sizes))).first_layer <= layers.start and layers.stop <= first.end_layer:
+            yield first.node_id, layers
+            return
+        for node_id, group in groupby(layers, sender):
+            if node_id is not None:
+                run = list(group)
+                yield node_id, range(run[0], run[-1] + 1)
+
+    @staticmethod
+    def _size(known: _Known, node_id: NodeId, layers: range) -> int:
+        """The share of these layers in a node's entries of a block."""
+        total = 0
+        for (holder, first, end), size in known.sizes.items():
+            if holder == node_id:
+                total += size * max(0, min(end, layers.stop) - max(first, layers.start)) // (end - first)
+        return total
+
+
+def _discard(groups: dict[tuple[CacheKind, T], set[Key]], group: tuple[CacheKind, T], key: Key) -> None:
+    if (keys := groups.get(group)) is not None:
+        keys.discard(key)
+        if not keys:
+            del groups[group]

@@ -1,0 +1,230 @@
+"""Exchanges blocks with other nodes: lists and serves those of this node's store, and fetches those of others.
+
+    list    a long poll for the entries after a cursor
+    fetch   over a direct channel between the two transfer processes (`models.transfer.blocks`)
+
+Blocks come in control messages instead if they are small, if no channel can be dialled, and in simulations.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import trio
+
+from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.caches.blocks import CacheKind
+from meshinfer.models.transfer.blocks import (
+    SIZE,
+    Batch,
+    BlocksReport,
+    FetchBlocks,
+    LookAtBlocks,
+    OfferBlocks,
+    Outcome,
+    WantedBlock,
+    pack,
+    unpack_into,
+)
+from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS
+from meshinfer.models.transfer.exchange import CALL_SECONDS, hosts_of, with_host_first
+from meshinfer.models.transfer.process import PieceProcess, StopDownload
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.transport.addresses import port_of
+from meshinfer.wire.blocks import (
+    BLOCK_CHUNK,
+    CHUNK_BYTES,
+    LIST_BLOCKS,
+    MAX_KINDS,
+    MAX_LISTED,
+    OFFER_BLOCKS,
+    BlockChunkRequest,
+    BlockList,
+    BlockPart,
+    BlocksRequest,
+    CacheScope,
+    Cursor,
+    ListBlocks,
+    ListedBlock,
+)
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.messages import ChannelOffer
+
+log = logging.getLogger(__name__)
+
+BUSY_LOOK_SECONDS = 0.25
+"""How often a long poll looks into the store while runners may write to it. Raising it leaves replicas further behind."""
+IDLE_LOOK_SECONDS = 1.0
+MOST_WAITING = 4
+"""Long polls of one peer that wait here. They take some of its 16 slots for calls, so further ones are answered at once."""
+SMALL_BYTES = CHUNK_BYTES
+"""A batch up to this size comes in control messages. That costs less than a TLS handshake, and starts no process."""
+REDIAL_SECONDS = 300.0
+"""After a failed dial, which takes 3 s, a node's blocks come in control messages for this long."""
+MOST_PACKED = 2
+"""Blocks that stay in memory between the control messages that carry them."""
+
+
+class BlockExchange:
+    """This node's side of the exchange. `is_busy` says whether its runners have sessions."""
+
+    def __init__(self, this_node: ThisNode, is_busy: Callable[[], bool]) -> None:
+        self._node, self._store, self._is_busy = this_node, this_node.block_store, is_busy
+        self._waiting: Counter[NodeId] = Counter()
+        self._packed: dict[tuple[CacheKind, BlockPart], bytes] = {}
+        self._redial_at: dict[NodeId, float] = {}
+        self._numbers = count(-1, -1)  # downloads of files have the positive ones
+        this_node.transport.serve(LIST_BLOCKS, self._on_list)
+        this_node.transport.serve(OFFER_BLOCKS, self._on_offer)
+        this_node.transport.serve(BLOCK_CHUNK, self._on_chunk)
+
+    # --- serving --------------------------------------------------------------------------------
+
+    async def _on_list(self, peer: NodeId, payload: bytes) -> bytes:
+        request = decode(ListBlocks, payload)
+        deadline = trio.current_time() + (request.wait_seconds if self._waiting[peer] < MOST_WAITING else 0)
+        self._waiting[peer] += 1
+        try:
+            while True:
+                was_busy = self._is_busy()
+                listed: BlockList = await self._node.in_thread(partial(self._list, request.scope, request.cursor))
+                if listed.cursor != request.cursor or trio.current_time() >= deadline:
+                    return encode(listed)
+                await sleep_to_tick(BUSY_LOOK_SECONDS if was_busy else IDLE_LOOK_SECONDS)
+        finally:
+            self._waiting -= Counter((peer,))
+
+    def _list(self, scope: CacheScope, cursor: Cursor) -> BlockList:
+        generation = f"{self._store.generation} {self._store.cleared_at(scope.model_id)}"
+        serial = cursor.serial if cursor.generation == generation else 0
+        entries = self._store.entries(scope.model_digest, scope.layers, after=serial, most=MAX_LISTED)
+        kinds, blocks, now = dict[CacheKind, int](), list[ListedBlock](), self._store.clock()
+        for entry in entries:
+            if scope.covers(entry.kind):
+                if entry.kind not in kinds and len(kinds) == MAX_KINDS:
+                    break
+                kind, age_seconds = kinds.setdefault(entry.kind, len(kinds)), max(0.0, now - entry.used_at)
+                first, end = entry.first_layer, entry.end_layer
+                blocks.append(ListedBlock(kind, entry.name, first, end, entry.size_bytes, age_seconds, entry.series))
+            serial = entry.serial
+        more = bool(entries) and (len(entries) == MAX_LISTED or serial != entries[-1].serial)
+        return BlockList(Cursor(generation, serial), tuple(kinds), tuple(blocks), more)
+
+    async def _on_offer(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        request, process = decode(BlocksRequest, payload), self._node.transfer_process
+        if process is None or self._store.directory is None:
+            raise Refused("this node offers no direct channels for blocks")
+        addresses = self._node.transport.addresses()
+        asked = OfferBlocks(str(self._store.directory.absolute()), hosts_of(addresses), request)
+        offer: ChannelOffer = await trio.to_thread.run_sync(process.ask, asked)
+        return encode(replace(offer, shared_port=port_of(addresses)))
+
+    async def _on_chunk(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        request = decode(BlockChunkRequest, payload)
+        key, end = (request.kind, request.part), request.offset + CHUNK_BYTES
+        packed = self._packed.pop(key, None) if request.offset else None
+        if packed is None:
+            packed = await self._node.in_thread(partial(pack, self._store, *key))
+        if end < len(packed):
+            self._packed = dict([*self._packed.items(), (key, packed)][-MOST_PACKED:])
+        return packed[request.offset : end]
+
+    # --- fetching -------------------------------------------------------------------------------
+
+    def may_fetch_from(self, node_id: NodeId) -> bool:
+        """Whether both stores are on, and both nodes have applied the same clears, so that no cleared block comes back."""
+        own, other = self._node.own_card(), self._node.mesh.topology().by_id.get(node_id)
+        return other is not None and own.stores_cache and other.stores_cache and own.cache_rules == other.cache_rules
+
+    async def list_blocks(self, node_id: NodeId, request: ListBlocks, timeout_seconds: float) -> BlockList:
+        """One page of another node's entries. Raises the MeshinferError of the call."""
+        reply = await self._node.mesh.call(node_id, LIST_BLOCKS, encode(request), request.wait_seconds + timeout_seconds)
+        listed = decode(BlockList, reply)
+        if listed.more and listed.cursor == request.cursor:
+            raise ProtocolError("a list of blocks does not advance")
+        return listed
+
+    async def fetch(self, node_id: NodeId, batch: Batch, network_share: float) -> tuple[Outcome, ...]:
+        """Fetch blocks into this node's store, in this share of the time. Returns what became of the first ones, at least one.
+
+        Raises:
+            MeshinferError: the node sends none.
+        """
+        process = self._node.transfer_process
+        is_large = sum(block.most_bytes for block in batch.blocks) > SMALL_BYTES
+        if process is not None and is_large and trio.current_time() >= self._redial_at.get(node_id, -math.inf):
+            report = await self._fetch_directly(process, node_id, batch, network_share)
+            if report.outcomes:
+                return report.outcomes
+            if report.has_dialled:
+                raise PeerLost(f"the channel for blocks from {self._node.called(node_id)} broke")
+            log.warning("%s accepts no direct channel for its prefix cache: copying slowly", self._node.called(node_id))
+            self._redial_at[node_id] = trio.current_time() + REDIAL_SECONDS
+        outcomes: list[Outcome] = []
+        for wanted in batch.blocks:
+            rest = await self._receive_in_calls(node_id, batch.kind, wanted, network_share)
+            outcomes.append(await self._node.in_thread(partial(unpack_into, self._store, batch, wanted, rest)))
+            if outcomes[-1] == "refused":
+                break
+        return tuple(outcomes)
+
+    async def _fetch_directly(
+        self, process: PieceProcess, node_id: NodeId, batch: Batch, network_share: float
+    ) -> BlocksReport:
+        assert self._store.directory is not None
+        request = BlocksRequest(batch.kind, tuple(block.part for block in batch.blocks), process.certificate_der)
+        offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
+        offer = with_host_first(offer, self._node.mesh.best_host(node_id))
+        number, directory = next(self._numbers), str(self._store.directory.absolute())
+        ask = partial(trio.to_thread.run_sync, process.ask, abandon_on_cancel=True)
+        is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01
+
+        def start() -> None:
+            try:
+                process.ask(FetchBlocks(number, directory, offer, batch, network_share))
+            finally:
+                is_started.set()
+
+        def stop() -> None:
+            is_started.wait(CALL_SECONDS)
+            with suppress(MeshinferError):
+                process.ask(StopDownload(number))
+
+        try:
+            await trio.to_thread.run_sync(start, abandon_on_cancel=True)
+            while not report.is_over:
+                await trio.sleep(seconds if network_share == 1 else BUSY_LOOK_SECONDS)
+                report, seconds = await ask(LookAtBlocks(number)), min(1.5 * seconds, 0.05)
+        finally:
+            if not report.is_over:  # in a thread, because a cancelled task must not wait
+                threading.Thread(target=stop, name="end of a download", daemon=True).start()
+        return report
+
+    async def _receive_in_calls(
+        self, node_id: NodeId, kind: CacheKind, wanted: WantedBlock, network_share: float
+    ) -> memoryview:
+        """What follows the size of a packed block. It is short if the node has lost the block meanwhile."""
+        data = bytearray()
+        while True:
+            began, request = trio.current_time(), BlockChunkRequest(kind, wanted.part, len(data))
+            chunk = await self._node.mesh.call(node_id, BLOCK_CHUNK, encode(request), CHUNK_CALL_SECONDS)
+            data += chunk
+            if len(data) < SIZE.size:
+                raise ProtocolError(f"a block of {len(data)} bytes")
+            (size,) = SIZE.unpack_from(data)
+            wanted.check_size(size)
+            await trio.sleep((trio.current_time() - began) * (1 / network_share - 1))
+            if len(chunk) < CHUNK_BYTES or len(data) >= SIZE.size + size:
+                return memoryview(data)[SIZE.size :]

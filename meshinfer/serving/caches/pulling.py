@@ -1,0 +1,124 @@
+"""Pulls the blocks of one seat from other nodes into this node's store: list, compare, fetch in batches."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable
+from functools import partial
+
+from meshinfer.base.errors import PeerLost
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import MIB
+from meshinfer.models.transfer.blocks import Batch
+from meshinfer.serving.caches.catalogue import Catalogue, Comparison, Want
+from meshinfer.serving.caches.exchange import BlockExchange
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.blocks import MAX_LISTED, BlockPart, CacheScope, Cursor, ListBlocks
+
+log = logging.getLogger(__name__)
+
+BATCH_BYTES = 64 * MIB
+"""A newer conversation goes first after this much: 2 s of a replica at 1 Gbit/s. Each batch costs a TLS handshake."""
+STORE_SHARE = 0.5
+"""Share of this node's store that the conversations of one comparison may take. With more, they would evict each other."""
+
+
+class Pull:
+    """The blocks of one scope that this node still wants from other nodes. It ends with a clear of this node's store."""
+
+    def __init__(self, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope, cleared_at: float) -> None:
+        self._node, self._store, self._exchange = this_node, this_node.block_store, exchange
+        self.scope, self.cleared_at = scope, cleared_at
+        self.catalogue = Catalogue(scope)
+        self.wants: list[Want] = []
+        """In the order in which they are fetched."""
+        self.unmet: list[Want] = []
+        """Those of the latest comparison that were given up: there was no room, or they arrived damaged."""
+        self.has_missed = False
+        """A block was gone when its turn came."""
+
+    @classmethod
+    async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> Pull:
+        cleared_at = await this_node.in_thread(partial(this_node.block_store.cleared_at, scope.model_id))
+        return cls(this_node, exchange, scope, cleared_at)
+
+    @property
+    def tokens(self) -> int:
+        """The length of the latest conversation, unless this node has cleared it."""
+        return self.catalogue.tokens if self.catalogue.used_at > self.cleared_at else 0
+
+    @property
+    def behind_tokens(self) -> int:
+        return self.catalogue.behind_tokens((*self.wants, *self.unmet))
+
+    async def list_from(self, node_id: NodeId, cursor: Cursor, wait_seconds: float, timeout_seconds: float) -> Cursor:
+        """Add a node's entries after `cursor` to the catalogue, and return the next cursor.
+
+        Raises:
+            MeshinferError: the node does not reply, or no blocks may come from it now.
+        """
+        while True:
+            request = ListBlocks(self.scope, cursor, wait_seconds)
+            listed = await self._exchange.list_blocks(node_id, request, timeout_seconds)
+            if not self._exchange.may_fetch_from(node_id):
+                raise PeerLost(f"{self._node.called(node_id)} has other rules for the prefix cache")
+            if cursor.generation not in ("", listed.cursor.generation):
+                self.catalogue.forget_node(node_id)
+                self.wants = [want for want in self.wants if want.node_id != node_id]
+                self.unmet = [want for want in self.unmet if want.node_id != node_id]
+            self.catalogue.add(node_id, listed, self._store.clock())
+            cursor, wait_seconds = listed.cursor, 0.0
+            if not listed.more:
+                return cursor
+
+    async def compare(self, since: float = -math.inf) -> None:
+        """Want what this node lacks of the conversations that were used since the last call, and after `since`."""
+        if self.catalogue.has_news:
+            found: Comparison = await self._node.in_thread(partial(self._compare, since))
+            again = {want.key for want in (*found.wants, *found.excess)}
+            older = (want for want in self.wants if want.key not in again and want.key in self.catalogue)
+            self.wants, self.unmet = [*found.wants, *older], found.excess
+
+    def _compare(self, since: float) -> Comparison:
+        store = self._store
+        since = max(since, self.cleared_at, store.clock() - (store.limits.max_age_seconds or math.inf))
+        found = self.catalogue.compare(store.has, since=since, most_bytes=STORE_SHARE * store.capacity_bytes())
+        for use in found.uses:
+            store.touch(use.kind, use.names, used_at=use.used_at)
+        return found
+
+    def wants_from(self, node_id: NodeId) -> bool:
+        return any(want.node_id == node_id for want in self.wants)
+
+    async def fetch_batch(self, node_id: NodeId, network_share: float) -> bool:
+        """Fetch the next blocks that a node has. False if this node's store refuses them; all others are then given up too.
+
+        Raises:
+            MeshinferError: the node sends none.
+        """
+        wants = _next_batch(want for want in self.wants if want.node_id == node_id)
+        batch = Batch(wants[0].kind, tuple(want.block for want in wants), self.cleared_at)
+        outcomes = await self._exchange.fetch(node_id, batch, network_share)
+        settled: set[BlockPart] = set()
+        for want, outcome in zip(wants, outcomes, strict=False):
+            if outcome == "damaged":
+                log.warning("a cached block of %s arrived damaged from %s", batch.kind.model_id, self._node.called(node_id))
+                self.unmet.append(want)
+            self.has_missed |= outcome == "gone"
+            if outcome != "refused":
+                settled.add(want.block.part)
+        self.wants = [want for want in self.wants if want.block.part not in settled or want.kind != batch.kind]
+        if "refused" in outcomes:
+            self.wants, self.unmet = [], [*self.unmet, *self.wants]
+        return "refused" not in outcomes
+
+
+def _next_batch(wants: Iterable[Want]) -> list[Want]:
+    batch, size_bytes = list[Want](), 0
+    for want in wants:
+        size_bytes += want.size_bytes
+        if batch and (want.kind != batch[0].kind or size_bytes > BATCH_BYTES or len(batch) == MAX_LISTED):
+            break
+        batch.append(want)
+    return batch

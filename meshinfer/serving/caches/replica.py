@@ -1,0 +1,80 @@
+"""Keeps the replica of one seat's blocks up to date."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.models.transfer.exchange import CALL_SECONDS, SMALL_NETWORK_SHARE
+from meshinfer.serving.caches.exchange import IDLE_LOOK_SECONDS, BlockExchange
+from meshinfer.serving.caches.pulling import Pull
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.blocks import CacheScope, Cursor
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 30.0
+"""The length of a long poll. An idle replica costs one small call in this time."""
+RELIST_SECONDS = 300.0
+"""A cursor shows new blocks only. So while the source is in use, all its entries are listed this often, for their times of use."""
+RETRY_SECONDS = 1.0
+"""The pause after a failure. It doubles with each further one, up to `FULL_SECONDS`."""
+FULL_SECONDS = 30.0
+"""The pause after this node's store had no room. Each attempt transfers a block in vain."""
+
+
+class Replica:
+    """Follows the store of the seat's node, the *source*."""
+
+    def __init__(self, this_node: ThisNode, exchange: BlockExchange, source: NodeId, scope: CacheScope) -> None:
+        self._node, self._store, self._exchange = this_node, this_node.block_store, exchange
+        self._source, self._scope = source, scope
+        self._pull: Pull | None = None
+        self._cursor = self._relisted = Cursor()
+        self._relist_at = 0.0
+        self.lag: tuple[int, int] | None = None
+        """`tokens` and `behind_tokens` of `ReplicaReport`. None while the source does not reply."""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        pause_seconds = RETRY_SECONDS
+        while True:
+            try:
+                await self._advance()
+                pause_seconds = RETRY_SECONDS
+            except MeshinferError as error:
+                log.info("no replica of %s from %s: %s", self._scope.model_id, self._node.called(self._source), error)
+                self.lag = None
+                await trio.sleep(pause_seconds)
+                pause_seconds = min(2 * pause_seconds, FULL_SECONDS)
+
+    async def _advance(self) -> None:
+        """List what is new, waiting for it if nothing is left to fetch, and then fetch one batch."""
+        if self._pull is None:
+            self._pull, self._cursor = await Pull.begin(self._node, self._exchange, self._scope), Cursor()
+        pull, began, before = self._pull, trio.current_time(), self._cursor
+        is_relisting = began >= self._relist_at and before != self._relisted
+        waits = self.lag is not None and not (pull.wants or is_relisting) and before != Cursor()
+        cursor = Cursor(before.generation) if is_relisting else before
+        self._cursor = await pull.list_from(self._source, cursor, POLL_SECONDS * waits, CALL_SECONDS)
+        if not cursor.serial:
+            self._relisted, self._relist_at = self._cursor, began + RELIST_SECONDS
+        if await self._node.in_thread(partial(self._store.cleared_at, self._scope.model_id)) != pull.cleared_at:
+            self._pull = self.lag = None
+            return
+        await pull.compare()
+        self._note_lag(pull)
+        if pull.wants:
+            has_room = await pull.fetch_batch(self._source, SMALL_NETWORK_SHARE)
+            self._note_lag(pull)
+            if not has_room:
+                await trio.sleep(FULL_SECONDS)
+        elif waits and self._cursor == before:  # a source with many long polls replies at once
+            await trio.sleep_until(began + IDLE_LOOK_SECONDS)
+
+    def _note_lag(self, pull: Pull) -> None:
+        self.lag = pull.tokens, pull.behind_tokens

@@ -1,0 +1,135 @@
+"""Control messages with which a node lists and fetches the blocks in another node's prefix cache (`serving.caches`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import between, finite, sized
+from meshinfer.base.units import GIB
+from meshinfer.base.wire_ids import WireModelId
+from meshinfer.caches.blocks import BlockName, CacheKind
+from meshinfer.topology.card import Count
+from meshinfer.topology.placement import EngineName, LayerIndex, Placement
+
+MAX_LISTED = 512
+"""Blocks in one list or request. With `MAX_KINDS`, the longest list has 220 KB."""
+MAX_KINDS = 16
+MAX_BLOCK_BYTES = 2 * GIB
+"""Both ends hold a whole block in memory. A snapshot of a 27B hybrid has 150 MB."""
+MAX_WAIT_SECONDS = 60.0
+CHUNK_BYTES = 192 * 1024
+
+Series = Annotated[str, sized(0, 128)]
+StoreId = Annotated[str, sized(0, 128)]
+
+
+@dataclass(frozen=True, slots=True)
+class CacheScope:
+    """The blocks that a seat could use. Only a runner knows its format, so all formats count."""
+
+    model_id: WireModelId
+    model_digest: Annotated[str, sized(1, 128)]
+    engine: EngineName
+    first_layer: LayerIndex
+    end_layer: LayerIndex
+    rank: Annotated[int, between(0, 63)] = 0
+    ranks: Annotated[int, between(1, 64)] = 1
+
+    @classmethod
+    def of_seat(cls, placement: Placement, seat_index: int) -> CacheScope:
+        seat = placement.seats[seat_index]
+        engine = placement.engine_of(seat)
+        return cls(placement.model_id, placement.model_digest, engine, seat.start, seat.end, seat.rank, seat.ranks)
+
+    @property
+    def layers(self) -> range:
+        return range(self.first_layer, self.end_layer)
+
+    def covers(self, kind: CacheKind) -> bool:
+        own = self.model_id, self.model_digest, self.engine, self.rank, self.ranks
+        return own == (kind.model_id, kind.model_digest, kind.engine, kind.rank, kind.ranks)
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """How far a store has been listed. The default is its beginning."""
+
+    generation: StoreId = ""
+    """Changes when the store is cleared or replaced. A cursor of another generation counts as the beginning."""
+    serial: Count = 0
+
+
+LIST_BLOCKS = "blocks/1"
+
+
+@dataclass(frozen=True, slots=True)
+class ListBlocks:
+    """Request: the blocks that were stored after `cursor`."""
+
+    scope: CacheScope
+    cursor: Cursor
+    wait_seconds: Annotated[float, between(0, MAX_WAIT_SECONDS)] = 0.0
+    """A long poll: if there are none, the reply may wait this long for one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedBlock:
+    """One entry of a store."""
+
+    kind: Annotated[int, between(0, MAX_KINDS - 1)]
+    """An index into `BlockList.kinds`."""
+    name: BlockName
+    first_layer: LayerIndex
+    end_layer: LayerIndex
+    size_bytes: Count
+    age_seconds: Annotated[float, finite(0)]
+    """Since its last use. The clocks of two nodes may differ."""
+    series: Series = ""
+
+
+@dataclass(frozen=True, slots=True)
+class BlockList:
+    """Reply."""
+
+    cursor: Cursor
+    kinds: Annotated[tuple[CacheKind, ...], sized(0, MAX_KINDS)] = ()
+    blocks: Annotated[tuple[ListedBlock, ...], sized(0, MAX_LISTED)] = ()
+    more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BlockPart:
+    """The payloads of the layers `[first_layer, end_layer)` of a block."""
+
+    name: BlockName
+    first_layer: LayerIndex
+    end_layer: LayerIndex
+
+    @property
+    def layers(self) -> range:
+        return range(self.first_layer, self.end_layer)
+
+
+OFFER_BLOCKS = "blocks-channel/1"
+
+
+@dataclass(frozen=True, slots=True)
+class BlocksRequest:
+    """Request: offer a direct channel on which these parts are the pieces 0, 1, … The reply is a `ChannelOffer`."""
+
+    kind: CacheKind
+    parts: Annotated[tuple[BlockPart, ...], sized(1, MAX_LISTED)]
+    certificate_der: Annotated[bytes, sized(1, 4096)]
+
+
+BLOCK_CHUNK = "block-chunk/1"
+
+
+@dataclass(frozen=True, slots=True)
+class BlockChunkRequest:
+    """Request: up to `CHUNK_BYTES` of a packed part (`models.transfer.blocks`). The reply is those bytes, not a message."""
+
+    kind: CacheKind
+    part: BlockPart
+    offset: Count
