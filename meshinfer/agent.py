@@ -439,6 +439,7 @@ def _make_serving(
         origin_certificate_der=certificate.der,
         shared_port=shared_port,
         block_store=blocks,
+        transfer_process=pieces,
         mesh_id=mesh_id,
     )
     serving = Serving.of(this_node)

@@ -8,6 +8,7 @@ import trio
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.serving.cache_control import CacheControl
+from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient
@@ -33,6 +34,7 @@ class Serving(NamedTuple):
     sessions: Sessions
     demand: Demand | None = None
     cache: CacheControl | None = None
+    cache_sync: CacheSync | None = None
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -43,7 +45,8 @@ class Serving(NamedTuple):
         channels = RunnerChannels(this_node, seats.runners.channels)
         sessions, demand = Sessions(this_node, client, channels), Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
-        return cls(this_node, seats, planner, client, channels, sessions, demand, cache)
+        cache_sync = CacheSync(this_node, lambda: seats.has_sessions)
+        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
@@ -95,5 +98,7 @@ class Serving(NamedTuple):
                 nursery.start_soon(self.demand.run, name="demand")
             if self.cache is not None:
                 nursery.start_soon(self.cache.run, name="cache rules")
+            if self.cache_sync is not None:
+                nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(self.channels.run, name="channels to runners")
             nursery.start_soon(self.sessions.run, name="sessions")

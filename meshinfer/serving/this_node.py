@@ -15,6 +15,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.caches.store import BlockStore
 from meshinfer.config import Settings
 from meshinfer.models.forms import pinned_in
+from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.serving.instances import Instance, UnseenNodes, instances
 from meshinfer.serving.model_files.cards import ModelCards
@@ -107,6 +108,8 @@ class ThisNode:
     """Runners whose channels may arrive at this agent's port."""
     block_store: BlockStore = field(default_factory=BlockStore.switched_off)
     """The prefix cache on disk. Its methods block, so call them `in_thread`."""
+    transfer_process: PieceProcess | None = None
+    """Carries blocks over direct channels. None: they come in control messages."""
     mesh_id: str = ""
 
     async def seat_path(

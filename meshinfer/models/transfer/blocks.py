@@ -86,7 +86,7 @@ def unpack_into(store: BlockStore, batch: Batch, wanted: WantedBlock, rest: memo
         return "gone"
     part, body = wanted.part, rest[_CHECKSUM_BYTES:]
     table_bytes = SIZE.size * len(part.layers)
-    if len(body) < table_bytes or rest[:_CHECKSUM_BYTES] != _checksum(batch.kind, part, [body]):
+    if len(body) < table_bytes or bytes(rest[:_CHECKSUM_BYTES]) != _checksum(batch.kind, part, [body]):
         return "damaged"
     offsets = list(accumulate((size for (size,) in SIZE.iter_unpack(body[:table_bytes])), initial=table_bytes))
     if offsets[-1] != len(body):

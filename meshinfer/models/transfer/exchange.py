@@ -46,7 +46,15 @@ from meshinfer.models.transfer.download import DownloadOutcome, Holder, PieceFil
 from meshinfer.transport.addresses import port_of
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.messages import MODEL_PIECES, ChannelOffer, ModelChunkRequest, ModelInfo, PiecesOffer, PiecesRequest, ShareRequest
+from meshinfer.wire.messages import (
+    MODEL_PIECES,
+    ChannelOffer,
+    ModelChunkRequest,
+    ModelInfo,
+    PiecesOffer,
+    PiecesRequest,
+    ShareRequest,
+)
 
 log = logging.getLogger(__name__)
 

@@ -145,7 +145,17 @@ class Failure:
     do: str
 
 
-REQUESTS = Registry(Begin, OfferFiles, TakeConnection, StartDownload, LookAtDownload, StopDownload, OfferBlocks, FetchBlocks, LookAtBlocks)
+REQUESTS = Registry(
+    Begin,
+    OfferFiles,
+    TakeConnection,
+    StartDownload,
+    LookAtDownload,
+    StopDownload,
+    OfferBlocks,
+    FetchBlocks,
+    LookAtBlocks,
+)
 ANSWERS = Registry(ChannelOffer, DownloadReport, BlocksReport, Done, Failure)
 
 

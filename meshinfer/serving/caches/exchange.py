@@ -150,7 +150,9 @@ class BlockExchange:
 
     async def list_blocks(self, node_id: NodeId, request: ListBlocks, timeout_seconds: float) -> BlockList:
         """One page of another node's entries. Raises the MeshinferError of the call."""
-        reply = await self._node.mesh.call(node_id, LIST_BLOCKS, encode(request), request.wait_seconds + timeout_seconds)
+        reply = await self._node.mesh.call(
+            node_id, LIST_BLOCKS, encode(request), request.wait_seconds + timeout_seconds
+        )
         listed = decode(BlockList, reply)
         if listed.more and listed.cursor == request.cursor:
             raise ProtocolError("a list of blocks does not advance")

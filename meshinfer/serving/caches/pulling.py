@@ -103,7 +103,9 @@ class Pull:
         settled: set[BlockPart] = set()
         for want, outcome in zip(wants, outcomes, strict=False):
             if outcome == "damaged":
-                log.warning("a cached block of %s arrived damaged from %s", batch.kind.model_id, self._node.called(node_id))
+                log.warning(
+                    "a cached block of %s arrived damaged from %s", batch.kind.model_id, self._node.called(node_id)
+                )
                 self.unmet.append(want)
             self.has_missed |= outcome == "gone"
             if outcome != "refused":

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import trio
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import NodeId
+from meshinfer.base.ids import NodeId, PlacementId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
 from meshinfer.planning.replicas import replica_node
@@ -69,7 +69,13 @@ class CacheSync:
 
     # --- urgent pulls ---------------------------------------------------------------------------
 
-    async def plan(self, placement: Placement, seat_index: int, sources: Collection[NodeId] | None = None, recent_seconds: float = RECENT_SECONDS) -> FetchPlan:
+    async def plan(
+        self,
+        placement: Placement,
+        seat_index: int,
+        sources: Collection[NodeId] | None = None,
+        recent_seconds: float = RECENT_SECONDS,
+    ) -> FetchPlan:
         """Ask other nodes what they have for a seat: `sources`, or by default those that may have the model. Never raises.
 
         A conversation counts if it was used at most `recent_seconds` before the latest one.
@@ -93,7 +99,9 @@ class CacheSync:
         for want in pull.wants:
             sizes[want.node_id] += want.size_bytes
         live = sizes.keys() & topology.by_id.keys()
-        seconds = sum(transfer_seconds(topology, node_id, self._node.node_id, sizes[node_id]) for node_id in sorted(live))
+        seconds = sum(
+            transfer_seconds(topology, node_id, self._node.node_id, sizes[node_id]) for node_id in sorted(live)
+        )
         return FetchPlan(scope, tuple(pull.wants), pull.catalogue.behind_tokens(pull.wants), seconds, pull.cleared_at)
 
     async def fetch(self, plan: FetchPlan, deadline: float, *, urgent: bool = True) -> bool:
@@ -125,7 +133,9 @@ class CacheSync:
 
         silent = self._node.mesh.doubtful() | self._node.mesh.out_of_reach() | {self._node.node_id}
         cards = sorted(self._node.mesh.topology().nodes, key=rank)
-        nodes = (card.node_id for card in cards if card.node_id not in silent and (only is None or card.node_id in only))
+        nodes = (
+            card.node_id for card in cards if card.node_id not in silent and (only is None or card.node_id in only)
+        )
         return list(filter(self.exchange.may_fetch_from, nodes))[:MOST_ASKED]
 
     # --- replicas -------------------------------------------------------------------------------
@@ -155,7 +165,7 @@ class CacheSync:
                     self._node.announce(replicas=reports)
                 await sleep_to_tick(LOOK_SECONDS)
 
-    def _replicated_seats(self) -> dict[tuple[str, int], _Followed]:
+    def _replicated_seats(self) -> dict[tuple[PlacementId, int], _Followed]:
         """The sources and scopes that this node follows, by placement id and seat index."""
         if not self._node.own_card().stores_cache:
             return {}
