@@ -376,13 +376,13 @@ def exporting(request: pytest.FixtureRequest, tmp_path: Path) -> Model:
 
 @pytest.mark.parametrize("is_running", [False, True])
 def test_exported_blocks_serve_a_pipeline_with_other_cuts(exporting: Model, is_running: bool):
-    source, target = Pipeline(exporting, chunk=64), Pipeline(exporting, (3,), chunk=64)
+    source, target = Pipeline(exporting, (2,), chunk=64), Pipeline(exporting, (4,), chunk=64)
     prompts = [LONG_PROMPT, PROMPT]
     records = [replace(wanted(number, prompt, 12, GREEDY), guesses=False) for number, prompt in enumerate(prompts, 1)]
     begun, _ = source.run(*records, until=lambda: is_running and min(map(len, source.origin.emitted.values())) > 0)
     assert bool(source.stages[0].sessions.positions()) == is_running
     text = [*LONG_PROMPT, *begun]
-    import_chain(target.stages, (0, 3, LAYERS), export_chain(source.stages, text[:-1]), text[:-1])
+    import_chain(target.stages, (0, 4, LAYERS), export_chain(source.stages, text[:-1]), text[:-1])
     assert len({stage.block_format for stage in (*source.stages, *target.stages)}) == 1
     assert target.run(wanted(1, text, 5, GREEDY)) == [exporting.greedy(text, 5)]
     assert list(target.origin.cached.values()) == [len(text) - 1]

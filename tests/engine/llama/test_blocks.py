@@ -20,6 +20,7 @@ from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.stage import LlamaStage
 from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import LoadSeat
@@ -32,6 +33,7 @@ from tests.pipeline.resume_kit import INSTANCE
 KIND = CacheKind(ModelId("tiny/model"), "digest", "llama", "any")
 DENSE, WINDOW, HYBRID = "llama", "gemma4", "qwen35"
 WITHOUT_BLOCKS = ("deepseek4", "deepseek41")
+WITH_BLOCKS = [name for name in RECIPES if name.partition("+")[0] in LLAMA_ARCHITECTURES - set(WITHOUT_BLOCKS)]
 Payloads = dict[BlockName, list[bytes]]
 """A chain, with the payloads of all layers."""
 
@@ -141,7 +143,7 @@ def test_blocks_restore_a_sequence_under_other_cuts(recipe: str, kv_format: KvFo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recipe", [name for name in RECIPES if name.partition("+")[0] not in WITHOUT_BLOCKS])
+@pytest.mark.parametrize("recipe", WITH_BLOCKS)
 def test_every_architecture_is_restored_under_other_cuts(recipe: str, tmp_path: Path):
     check_other_cuts(recipe, tmp_path, "f16")
 
@@ -161,7 +163,7 @@ def test_an_unknown_layout_has_no_blocks(recipe: str, tmp_path: Path):
     assert stages.stages[0].export_block(1, 9, 9, with_state=True) is None
 
 
-@pytest.mark.parametrize("recipe", [slow(DENSE), slow(WINDOW), HYBRID, slow("glm5-next"), slow("mamba2")])
+@pytest.mark.parametrize("recipe", [DENSE, *map(slow, (WINDOW, HYBRID, "glm5-next", "mamba2"))])
 def test_exports_do_not_change_the_sessions_of_a_full_context(
     recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -190,10 +192,10 @@ def test_cells_in_any_order_are_exported_by_position(recipe: str, kv_format: KvF
     restored.restore(1, scattered.export(1, text))
     expected = scattered.logits(1, [5, 6])
     np.testing.assert_allclose(restored.logits(1, [5, 6]), expected, atol=0.01 * expected.std())
-    early, late = (BlockNames(text).name(end) for end in (60, 128))
-    first, both = (scattered.stages[0].export_block(1, 202, name.end, with_state=False) for name in (early, late))
+    first, both = (scattered.stages[0].export_block(1, 202, end, with_state=False) for end in (60, 128))
     assert first is not None
     assert both is not None
+    # The first keys follow a header of 16 bytes. They are those of the first positions, not of the first cells.
     assert all(one[16:272] == other[16:272] for one, other in zip(first, both, strict=True))
 
 
