@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-GIB = 1024**3
+from meshinfer.base.units import GIB
+
 MAX_AGE_SECONDS = 7 * 24 * 3600.0
 """A conversation survives a weekend or a short trip. Raising it keeps what reveals a conversation for longer."""
 

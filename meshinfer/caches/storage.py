@@ -31,9 +31,11 @@ from typing import Protocol
 
 import msgspec
 
+from meshinfer.base.units import GIB
 from meshinfer.caches.index import create_tables
-from meshinfer.caches.limits import GIB, CacheLimits
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.system.files import (
+    exclude_from_backups,
     locked,
     move,
     open_descriptor,
@@ -51,7 +53,6 @@ VERSION = 1
 ABANDONED_SECONDS = 600.0
 """A temporary file that has not grown for this long belongs to a process that ended."""
 
-_TAG = (
     b"Signature: 8a477f597d28d172789f06886806bc55\n# The prefix cache of meshinfer. See https://bford.info/cachedir/\n"
 )
 _GENERATION = re.compile(r"v(\d+)-[0-9a-f]+")
@@ -96,6 +97,10 @@ class Storage(Protocol):
     def update(self, change: Callable[[State], State]) -> None: ...
     def exists(self) -> bool: ...
 
+    def restore(self) -> None:
+        """Record the state again if it was deleted or damaged while this process ran."""
+        ...
+
     def current(self) -> Generation | None:
         """Never waits for a lock, and creates nothing."""
         ...
@@ -121,6 +126,7 @@ class DiskStorage:
         self._state_path = directory / "store.json"
         self._known: tuple[object, State, _DiskGeneration | None] = (None, State(), None)
         """The status of `store.json`, its content and its generation. One value, so that threads need no lock."""
+        self._was_recorded = False
 
     def state(self) -> State:
         return self._load()[0]
@@ -132,6 +138,11 @@ class DiskStorage:
 
     def exists(self) -> bool:
         return self._directory.is_dir()
+
+    def restore(self) -> None:
+        self._load()
+        if self._was_recorded and self._known[0] is None and self._directory.parent.is_dir():
+            self.update(lambda state: state)
 
     def current(self) -> Generation | None:
         return self._load()[1]
@@ -176,10 +187,13 @@ class DiskStorage:
             if status == known_status:
                 return state, known
             state = msgspec.json.decode(read_file(self._state_path), type=State)
-        except FileNotFoundError:
-            status, state = None, State()
-        except (msgspec.DecodeError, UnicodeDecodeError):  # it may have said "off"; the agent writes it again
-            status, state = None, State(CacheLimits(enabled=False))
+            self._was_recorded = True
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError) as error:
+            status = None
+            if self._was_recorded:  # deleting the directory must not switch the cache on
+                state = replace(state, generation="")
+            else:  # a damaged file may have said "off"
+                state = State(CacheLimits(enabled=isinstance(error, FileNotFoundError)))
         match, path = _GENERATION.fullmatch(state.generation), self._directory / state.generation
         generation = known
         if known is None or known.directory != path:
@@ -191,6 +205,7 @@ class DiskStorage:
     def _save(self, state: State) -> None:
         write_atomically(self._state_path, msgspec.json.encode(state))
         self._known = (None, *self._known[1:])
+        self._load()
 
     @contextmanager
     def _locked(self) -> Generator[None]:
@@ -200,8 +215,7 @@ class DiskStorage:
         descriptor = open_descriptor(self._directory / "lock", writable=True)
         try:
             with locked(descriptor):
-                with suppress(OSError), os.fdopen(create_private(self._directory / "CACHEDIR.TAG"), "wb") as tag:
-                    tag.write(_TAG)
+                exclude_from_backups(self._directory)
                 yield
         finally:
             os.close(descriptor)
@@ -299,6 +313,8 @@ class MemoryStorage:
 
     def writable(self) -> Generation | None:
         return self if self._state.limits.enabled else None
+
+    def restore(self) -> None: ...
 
     def sweep(self) -> None: ...
 

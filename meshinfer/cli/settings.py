@@ -18,7 +18,7 @@ from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.base.units import format_bytes, parse_bytes, parse_memory, parse_time_limit
+from meshinfer.base.units import MIB, format_bytes, parse_bytes, parse_memory, parse_time_limit
 from meshinfer.cli.terminal import err, with_home
 from meshinfer.config import Settings
 from meshinfer.system.file_names import typed_path
@@ -35,6 +35,8 @@ _SHOWN_AS = {
     "keep_alive_seconds": "keep_alive",
     "listen_port": "port",
     "leave_at_battery_percent": "leave_at_battery",
+    "disk_cache_bytes": "disk_cache_size",
+    "disk_cache_seconds": "disk_cache_age",
 }
 """Settings that go by the name of their option of `up`. The name of the field is accepted too."""
 _ALIASES = {shown: field for field, shown in _SHOWN_AS.items()} | {
@@ -215,6 +217,8 @@ def _number(field: str, kind: Any, text: str) -> float:
             value = parse_memory(text, total_bytes())
         elif "_bytes" in field:
             value = parse_bytes(text)
+            if field == "disk_cache_bytes" and (value >= 2**53 or (value < MIB and text.strip("0"))):
+                raise _wrong(field, text, "a size from 1MiB on, such as 20GiB, or 0 for the default")
         elif field.endswith("_seconds"):
             value = seconds_or_zero(text)
         elif text.endswith("%") and field in {"memory_reserve", "leave_at_battery_percent"}:

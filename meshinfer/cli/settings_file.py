@@ -30,6 +30,9 @@ VARIABLES = {
     "stay_awake": "MESHINFER_STAY_AWAKE",
     "kv_cache": "MESHINFER_KV_CACHE",
     "engine": "MESHINFER_ENGINE",
+    "disk_cache": "MESHINFER_DISK_CACHE",
+    "disk_cache_bytes": "MESHINFER_DISK_CACHE_SIZE",
+    "disk_cache_seconds": "MESHINFER_DISK_CACHE_AGE",
 }
 """The environment variables that hold a setting."""
 

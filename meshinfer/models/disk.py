@@ -7,12 +7,13 @@ import logging
 import os
 import shutil
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, FileInUse, MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
+from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.system.file_names import escaped
 from meshinfer.system.files import error_number, is_link, move, sync, write_atomically
@@ -22,6 +23,8 @@ from meshinfer.system.files import error_number, is_link, move, sync, write_atom
 log = logging.getLogger(__name__)
 
 _NOTE = "models-directory"
+_HOME_NOTE = ".home"
+"""In a models' directory outside its home, on the same disk: the path of that home."""
 _MOUNT_ROOTS = tuple(map(Path, ("/Volumes", "/media", "/run/media", "/mnt")))
 """Where systems mount external disks."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -61,14 +64,36 @@ def publish_directory(source: Path, destination: Path, aside: Path | None = None
     sync(destination.parent)
 
 
+def free_for_models(directory: Path) -> int:
+    """The free bytes on the disk of `directory`. The prefix cache counts as free, because it gives way to models."""
+    with closing(_cache_on_disk_of(directory)) as cache:
+        return shutil.disk_usage(directory).free + cache.size_bytes
+
+
+def _cache_on_disk_of(directory: Path) -> BlockStore:
+    """The prefix cache of the home that `directory` belongs to, if they share a disk. A process that pulls knows no home."""
+    for place in (directory, *directory.parents):
+        with suppress(OSError, ValueError):
+            note = place / _HOME_NOTE
+            cache = cache_directory(Path(os.fsdecode(note.read_bytes())) if note.is_file() else place)
+            if cache.stat().st_dev == directory.stat().st_dev:
+                return BlockStore(cache)
+    return BlockStore(None)
+
+
 def require_free(directory: Path, need_bytes: int, what: str) -> None:
-    """Check that the disk has `need_bytes` free.
+    """Check that the disk has `need_bytes` free. Evicts from the prefix cache if that makes enough room.
 
     Raises:
         NoRoom: it does not; the text has both numbers.
     """
-    free_bytes = shutil.disk_usage(directory).free
-    if need_bytes > free_bytes:
+    missing_bytes = need_bytes - shutil.disk_usage(directory).free
+    if missing_bytes <= 0:
+        return
+    with closing(_cache_on_disk_of(directory)) as cache:
+        if cache.size_bytes >= missing_bytes and cache.release(missing_bytes) >= missing_bytes:
+            return
+    if need_bytes > (free_bytes := shutil.disk_usage(directory).free):
         raise NoRoom(
             f"{what} needs {format_bytes(need_bytes)} on the disk of {directory}, which has {format_bytes(free_bytes)}",
             do="free some space, or store models on a larger disk: `meshinfer config set models_dir PATH`",
@@ -128,7 +153,7 @@ class ModelsDirectory:
 
     def __init__(self, root: Path, home: Path | None = None) -> None:
         self._root, self._home = root, home
-        self._was_missing = False
+        self._was_missing = self._has_named_home = False
 
     def is_missing(self) -> bool:
         """Whether the directory's disk is disconnected or does not respond."""
@@ -199,3 +224,8 @@ class ModelsDirectory:
         if not self._is_noted():
             with suppress(OSError):  # a full home must not hide the models
                 write_atomically(self._home / _NOTE, os.fsencode(self._root))
+        if not self._has_named_home:
+            self._has_named_home = True
+            with suppress(OSError):
+                if self._home.stat().st_dev == self._root.stat().st_dev:
+                    write_atomically(self._root / _HOME_NOTE, os.fsencode(self._home.absolute()))

@@ -26,7 +26,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import shutil
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -40,7 +39,14 @@ import xxhash
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
-from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, require_free
+from meshinfer.models.disk import (
+    ModelsDirectory,
+    directory_name,
+    disk_errors,
+    free_for_models,
+    paths_like,
+    require_free,
+)
 from meshinfer.models.divided_tensors import DividedTensor, write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.models.manifest import check_info, has_gguf
@@ -389,7 +395,7 @@ class PartStore:
         unused = sum(part.size_bytes for part in self.all() if part.info.card.digest not in in_use)
         try:
             exists = next(place for place in (self.root, *self.root.parents) if place.exists())
-            return 0 if self._directory.is_missing() else shutil.disk_usage(exists).free + unused
+            return 0 if self._directory.is_missing() else free_for_models(exists) + unused
         except OSError:
             return 0
 
@@ -404,10 +410,10 @@ class PartStore:
         self._directory.require()
         with disk_errors(self.root):
             self.root.mkdir(parents=True, exist_ok=True)
-            if shutil.disk_usage(self.root).free < need_bytes:
+            if free_for_models(self.root) < need_bytes:
                 self._delete_remains()
             for part in reversed(self.all()):
-                if shutil.disk_usage(self.root).free >= need_bytes:
+                if free_for_models(self.root) >= need_bytes:
                     break
                 if part.info.card.digest not in in_use:
                     with suppress(OSError):  # the next one may make room

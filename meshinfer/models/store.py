@@ -22,7 +22,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from filelock import FileLock, Timeout
 from meshinfer import __version__
 from meshinfer.base.errors import BadInput, CorruptModel, DeadlineExceeded, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest, sha256_of, verify_download
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
@@ -182,7 +183,7 @@ class ModelStore:
 
     def __init__(self, root: Path, home: Path | None = None) -> None:
         """With the `home` that `root` belongs to, nothing is written while its disk is missing."""
-        self.root = root
+        self.root, self._home = root, home
         self.directory = ModelsDirectory(root, home)
         self._manifests: dict[Path, tuple[tuple[int, int, int], Manifest]] = {}
         """Cached manifests with the status of their files, because a peer requests thousands of chunks."""
@@ -523,10 +524,12 @@ class ModelStore:
             return renewed.info
 
     def remove(self, model_id: ModelId) -> None:
-        """Delete a model, its parts and the files of its unfinished pull. The caller ensures that no instance uses it.
+        """Delete a model, its parts, the files of its unfinished pull, and its prefix cache in the home.
+
+        The caller ensures that no instance uses it.
 
         Raises:
-            UnknownModel: there is neither.
+            UnknownModel: there is none of these.
             DeadlineExceeded: the model is being pulled.
             FileInUse: a process has one of its files open, on Windows.
         """
@@ -534,16 +537,24 @@ class ModelStore:
         self.directory.require()
         has_parts = PartStore(self.root).directories_of(model_id)
         if not place.exists() and not partial.exists() and not has_parts:
+            if self._remove_cache(model_id):
+                return
             raise self._unknown(model_id)
         with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._remove_place(model_id)
             PartStore(self.root).remove(model_id)
+        self._remove_cache(model_id)
 
     def remove_whole(self, model_id: ModelId) -> None:
         """Delete a complete model and keep its parts. Raises as `remove`."""
         with disk_errors(self.root, model_id), self._lock(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS):
             self._require(model_id)
             self._remove_place(model_id)
+
+    def _remove_cache(self, model_id: ModelId) -> bool:
+        """Returns whether there was one."""
+        with closing(BlockStore(self._home and cache_directory(self._home))) as cache:
+            return cache.clear(model_id) > 0
 
     def _remove_place(self, model_id: ModelId) -> None:
         """Delete the complete and the unfinished copy of a model."""

@@ -297,6 +297,18 @@ def write_atomically(path: Path, content: bytes, *, replace: bool = True) -> boo
     return True
 
 
+def exclude_from_backups(directory: Path) -> None:
+    """Mark a directory as a cache: for Borg, restic and tar (https://bford.info/cachedir/), and for Time Machine."""
+    with suppress(OSError), os.fdopen(create_private(directory / "CACHEDIR.TAG"), "wb") as tag:
+        tag.write(b"Signature: 8a477f597d28d172789f06886806bc55\n")
+        if sys.platform == "darwin":
+            import plistlib  # noqa: PLC0415 - loads an XML parser
+
+            name = b"com.apple.metadata:com_apple_backup_excludeItem"  # what `tmutil addexclusion` sets
+            value = plistlib.dumps("com.apple.backupd", fmt=plistlib.FMT_BINARY)
+            ctypes.CDLL(None).setxattr(os.fsencode(directory), name, value, ctypes.c_size_t(len(value)), 0, 0)
+
+
 def sync(path: Path) -> None:
     """Sync a file's bytes, or a directory's entries, to disk. Blocks."""
     if sys.platform == "win32":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import platform
-import shutil
 import time
 from collections.abc import Mapping
 from dataclasses import replace
@@ -27,7 +26,7 @@ from meshinfer.cli.settings_file import settings_of
 from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
-from meshinfer.models.disk import ModelsDirectory
+from meshinfer.models.disk import ModelsDirectory, free_for_models
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.system.files import remove, temporary_directory
 from meshinfer.system.local_network import port_obstacle
@@ -86,7 +85,7 @@ def disk(home: Path, models_dir: Path | None = None) -> Finding:
         descriptor, probe = private_temporary(place / "doctor")  # on Windows, `tempfile` retries a denied access
         os.close(descriptor)
         remove(probe)
-        free = shutil.disk_usage(place).free
+        free = free_for_models(place)
     except OSError as error:
         other_home = "" if models_dir else ", or another home with --home or MESHINFER_HOME"
         do = f"free some space, or {_MOVE_MODELS}{other_home}"

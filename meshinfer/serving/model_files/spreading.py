@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 import random
-import shutil
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
@@ -23,6 +22,7 @@ from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, No
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
+from meshinfer.models.disk import free_for_models
 from meshinfer.models.formats.filenames import is_gguf_weights
 from meshinfer.models.manifest import has_code
 from meshinfer.models.pieces import PieceIndex
@@ -283,7 +283,7 @@ class Spreading:
 
     def _next_files(self, missing: Sequence[ModelFile], index: PieceIndex) -> list[tuple[str, ...]]:
         """The next files to download: as many as half of the free disk can hold, or the windows of a larger GGUF file."""
-        free = shutil.disk_usage(self._store.root).free
+        free = free_for_models(self._store.root)
         names, left = [missing[0].name], free // 2 - missing[0].size_bytes
         if left < 0 and is_gguf_weights(missing[0].name):
             # A quarter, because this node's own share grows meanwhile.

@@ -239,7 +239,7 @@ async def test_a_gguf_file_larger_than_the_disk_is_spread_in_windows(
     file, model_id = tiny_model("qwen35", tmp_path, layers=LAYERS), ModelId("owner/gguf__Q8_0")
     hub.repositories["owner/gguf"] = {"gguf-Q8_0.gguf": file}
     anna, ben, size = node(nodes, "anna"), node(nodes, "ben"), file.stat().st_size
-    monkeypatch.setattr(spreading, "shutil", SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=1.9 * size)))
+    monkeypatch.setattr(spreading, "free_for_models", lambda _: 1.9 * size)
 
     await anna.spreading.spread(model_id, lambda _: None)
 
