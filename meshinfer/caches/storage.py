@@ -53,8 +53,6 @@ VERSION = 1
 ABANDONED_SECONDS = 600.0
 """A temporary file that has not grown for this long belongs to a process that ended."""
 
-    b"Signature: 8a477f597d28d172789f06886806bc55\n# The prefix cache of meshinfer. See https://bford.info/cachedir/\n"
-)
 _GENERATION = re.compile(r"v(\d+)-[0-9a-f]+")
 _INDEX = "index.sqlite"
 
