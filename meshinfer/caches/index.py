@@ -81,12 +81,19 @@ class DamagedIndex(sqlite3.DatabaseError):
     """A row has values that no store writes. SQLite has no checksums."""
 
 
-def is_damage(error: Exception) -> bool:
+def error_code(error: sqlite3.Error) -> int:
+    """SQLite's primary code. An error without one comes from a value that cannot be read."""
+    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+
+
+def is_damage(error: sqlite3.Error) -> bool:
     """Whether the index must be replaced, as opposed to a disk that is full or an index that is busy."""
-    if isinstance(error, OSError):
-        return False
-    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF  # none: text that is not UTF-8
-    return code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CONSTRAINT}
+    return error_code(error) in {
+        sqlite3.SQLITE_CORRUPT,
+        sqlite3.SQLITE_NOTADB,
+        sqlite3.SQLITE_ERROR,
+        sqlite3.SQLITE_CONSTRAINT,
+    }
 
 
 def create_tables(connection: sqlite3.Connection, last_serial: int) -> None:

@@ -23,7 +23,7 @@ from pathlib import Path
 from meshinfer.base.ids import ModelId
 from meshinfer.caches import block_file
 from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
-from meshinfer.caches.index import BlockEntry, Index, ModelUsage, is_damage
+from meshinfer.caches.index import BlockEntry, DamagedIndex, Index, ModelUsage, error_code, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
 from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, State, Storage
 
@@ -97,8 +97,7 @@ class BlockStore:
     def capacity_bytes(self) -> int:
         """The size to which the store can grow now: `max_bytes`, or less on a disk that is nearly full."""
         with self._tolerant():
-            disk_bytes, free_bytes = self._storage.space()
-            return max(0, min(self.max_bytes, self.size_bytes + free_bytes - reserve_bytes(disk_bytes)))
+            return self._capacity_bytes(self.size_bytes)
         return 0
 
     def put(self, block: Block, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
@@ -114,8 +113,10 @@ class BlockStore:
         """
         with self._tolerant():
             last_cleared_at, now = self.cleared_at(block.kind.model_id), self.clock()
-            if cleared_at not in {None, last_cleared_at} or (used_at is not None and used_at < last_cleared_at <= now):
-                return False
+            if cleared_at not in {None, last_cleared_at} or (
+                used_at is not None and used_at < last_cleared_at < now + 1
+            ):
+                return False  # a clear in the future, by a clock that was set back, must not refuse all copies
             if (generation := self._storage.writable()) is None:
                 return False
             with self._writing(generation) as index:
@@ -202,12 +203,11 @@ class BlockStore:
                 self._storage.update(noted)  # first, so that no block in flight follows the deletion
         with self._tolerant():
             generation = self._current()
-            with self._writing(generation) as index:
+            with self._deleting(generation, even_if_busy=True) as index:
                 before_bytes = index.size_bytes()
                 index.remove_model(model_id, model_digest)
-                removed_bytes = before_bytes - index.size_bytes()
+                freed_bytes = before_bytes - index.size_bytes()
                 self._sweep(generation, index, is_thorough=model_id is None)
-            freed_bytes = removed_bytes
             with generation.connection() as connection:
                 connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")  # the log still has the blocks' names
         with self._tolerant():
@@ -216,17 +216,24 @@ class BlockStore:
 
     def release(self, size_bytes: int) -> int:
         """Evict about `size_bytes`, because something else needs the disk. Returns the freed bytes."""
-        with self._tolerant(), self._writing() as index:
-            before_bytes = index.size_bytes()
+        before_bytes = self.size_bytes
+        with self._tolerant(), self._deleting(self._current()) as index:
             index.shrink(before_bytes - size_bytes)
-            return before_bytes - index.size_bytes()
-        return 0
+        return max(0, before_bytes - self.size_bytes)
+
+    def trim(self) -> None:
+        """Give way if other programs have filled the disk. Unlike `expire`, it is fast if there is nothing to do."""
+        with self._tolerant():
+            self._storage.restore()
+        if self.size_bytes > self.capacity_bytes():
+            self.expire()
 
     def expire(self) -> None:
         """Delete what is too old, what exceeds the capacity, and what a crash has left."""
         with self._tolerant():
-            generation, limits, capacity_bytes = self._current(), self._storage.state().limits, self.capacity_bytes()
-            with self._writing(generation) as index:
+            generation, limits = self._current(), self._storage.state().limits
+            with self._deleting(generation) as index:
+                capacity_bytes = self._capacity_bytes(index.size_bytes())
                 self._sweep(generation, index, is_thorough=False)
                 index.expire(self.clock(), limits.max_age_seconds)
                 index.shrink(capacity_bytes)
@@ -248,8 +255,9 @@ class BlockStore:
                 generation.write(name, [content])
 
     def _add(self, generation: Generation, block: Block, used_at: float | None, cleared_at: float) -> bool:
-        capacity_bytes, evicts_until = self.capacity_bytes(), math.inf if used_at is None else used_at
+        evicts_until = math.inf if used_at is None else used_at
         with self._writing(generation) as index:  # before the file takes its space
+            capacity_bytes = self._capacity_bytes(index.size_bytes())
             if not index.make_room(block, capacity_bytes, evicts_until):
                 raise _Unavailable
         temporary = f"{secrets.token_hex(8)}.tmp"
@@ -293,6 +301,11 @@ class BlockStore:
                 if is_thorough or not name.endswith(".tmp") or generation.is_abandoned(name):
                     generation.remove(name)
 
+    def _capacity_bytes(self, size_bytes: int) -> int:
+        disk_bytes, free_bytes = self._storage.space()
+        max_bytes = self._storage.state().limits.max_bytes or default_max_bytes(disk_bytes)
+        return max(0, min(max_bytes, size_bytes + free_bytes - reserve_bytes(disk_bytes))) if self.limits.enabled else 0
+
     def _time_of(self, used_at: float | None) -> float:
         return self.clock() if used_at is None else min(used_at, self.clock())
 
@@ -314,6 +327,18 @@ class BlockStore:
         for serial in index.removed:
             with suppress(OSError):  # the next sweep tries again
                 generation.remove(_file_name(serial))
+
+    @contextmanager
+    def _deleting(self, generation: Generation, *, even_if_busy: bool = False) -> Generator[Index]:
+        """As `_writing`, but all blocks go if the index cannot be changed: on a full disk, SQLite cannot even delete."""
+        try:
+            with self._writing(generation) as index:
+                yield index
+        except sqlite3.Error as error:
+            if even_if_busy or error_code(error) != sqlite3.SQLITE_BUSY:
+                generation.is_damaged = True
+                self._storage.sweep()
+            raise
 
     @contextmanager
     def _tolerant(self) -> Generator[None]:
@@ -349,6 +374,9 @@ def _transaction(generation: Generation, wait_ms: int, begin: str) -> Generator[
     except sqlite3.Error as error:
         generation.is_damaged |= is_damage(error)
         raise
+    except UnicodeDecodeError as error:  # SQLite's message quotes a damaged schema
+        generation.is_damaged = True
+        raise DamagedIndex(str(error)) from error
 
 
 def _cut(block: Block, layers: range) -> Block:

@@ -341,6 +341,32 @@ def up(
             show_default=_DEFAULTS.engine,
         ),
     ] = None,
+    disk_cache: Annotated[
+        bool | None,
+        _machine_option(
+            "--disk-cache/--no-disk-cache",
+            show_default="on",
+            help="Keep the prefix cache on this node's disk; also MESHINFER_DISK_CACHE. Off deletes what is stored.",
+        ),
+    ] = None,
+    disk_cache_size: Annotated[
+        str | None,
+        _machine_option(
+            "--disk-cache-size",
+            metavar="SIZE",
+            show_default="a tenth of the disk, at most 50GiB",
+            help="Size limit of the prefix cache on disk, such as 20GiB; also MESHINFER_DISK_CACHE_SIZE.",
+        ),
+    ] = None,
+    disk_cache_age: Annotated[
+        str | None,
+        _machine_option(
+            "--disk-cache-age",
+            metavar="DURATION",
+            show_default="7d",
+            help="Delete cached prefixes from the disk after this time without a use; also MESHINFER_DISK_CACHE_AGE. 0: never.",
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
 
@@ -368,13 +394,16 @@ def up(
         "concurrency": concurrency,
         "leave_at_battery_percent": leave_at_battery,
         "stay_awake": stay_awake,
+        "disk_cache": disk_cache,
         "keep_alive_seconds": keep_alive,
         "pinned_models": pins_at_hand(home, [*stored.pinned_models, *models_to_pin(home, pin or ())]),
     }
     settings = with_values(
         dataclasses.replace(stored, **given(**options)), [] if memory is None else [f"memory={memory}"]
     )
-    for option, value in (("activations", activations), ("kv-cache", kv_cache), ("gpus", gpus), ("engine", engine)):
+    texts = {"activations": activations, "kv-cache": kv_cache, "gpus": gpus, "engine": engine}
+    texts |= {"disk-cache-size": disk_cache_size, "disk-cache-age": disk_cache_age}
+    for option, value in texts.items():
         try:
             settings = with_values(settings, [] if value is None else [f"{option}={value}"])
         except BadInput as error:

@@ -8,6 +8,7 @@ import trio
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.serving.cache_control import CacheControl
+from meshinfer.serving.cache_upkeep import keep_cache_bounded
 from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.demand import Demand
@@ -100,5 +101,6 @@ class Serving(NamedTuple):
                 nursery.start_soon(self.cache.run, name="cache rules")
             if self.cache_sync is not None:
                 nursery.start_soon(self.cache_sync.run, name="replicas")
+            nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")
             nursery.start_soon(self.channels.run, name="channels to runners")
             nursery.start_soon(self.sessions.run, name="sessions")

@@ -62,14 +62,14 @@ def leave_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
 
 def _write(directory: str, first_layer: str, pause_in: str = "") -> None:
     """Write five conversations. With `pause_in`, stop for good after that method of the first block's file."""
-    from meshinfer.caches import storage  # noqa: PLC0415
+    from meshinfer.caches import storage
 
     if pause_in:
         original = getattr(storage._DiskGeneration, pause_in)
 
         def pausing(*arguments: object) -> None:
             original(*arguments)
-            print("paused", flush=True)
+            print("paused", flush=True)  # noqa: T201
             sys.stdin.read()
 
         setattr(storage._DiskGeneration, pause_in, pausing)

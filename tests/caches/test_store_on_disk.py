@@ -64,7 +64,7 @@ def test_only_writing_creates_the_directory(store: BlockStore, directory: Path) 
     assert not directory.exists()
 
 
-@pytest.mark.posix
+@pytest.mark.posix("compares modes")
 def test_only_the_owner_has_access_and_backups_skip_it(store: BlockStore, directory: Path) -> None:
     store.put(block(FIRST))
     assert [path for path in (directory, *directory.rglob("*")) if path.stat().st_mode & 0o077] == []
@@ -79,7 +79,9 @@ def test_other_processes_follow_the_switch(store: BlockStore, other: BlockStore,
     assert sorted(path.name for path in directory.iterdir()) == ["CACHEDIR.TAG", "lock", "store.json"]
 
 
-def test_deleting_the_directory_does_not_switch_the_cache_on(store: BlockStore, other: BlockStore, directory: Path) -> None:
+def test_deleting_the_directory_does_not_switch_the_cache_on(
+    store: BlockStore, other: BlockStore, directory: Path
+) -> None:
     store.set_limits(CacheLimits(enabled=False))
     shutil.rmtree(directory)
     assert not store.put(block(FIRST))
@@ -182,7 +184,7 @@ def test_flipped_bits_in_the_index_never_yield_a_wrong_block(store: BlockStore, 
     put_chain(store, conversation(1))
     store.close()
     rng, names = random.Random(1), conversation(1)
-    for attempt in range(int(os.environ.get("FLIPS", "20"))):
+    for attempt in range(20):
         copy = shutil.copytree(directory, directory.with_name(str(attempt)))
         (index,) = copy.glob("*/index.sqlite")
         content = bytearray(index.read_bytes())
@@ -199,7 +201,9 @@ def test_flipped_bits_in_the_index_never_yield_a_wrong_block(store: BlockStore, 
             assert block_files(copy) == []
 
 
-def test_the_cache_leaves_free_space_and_shrinks_when_others_take_it(store: BlockStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_leaves_free_space_and_shrinks_when_others_take_it(
+    store: BlockStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     put_chain(store, conversation(1, 4))
     leave_free(monkeypatch, RESERVE_BYTES)
     assert not store.put(block(conversation(1).name(640)))

@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.cli import app, up
 from meshinfer.cli.settings import with_values
 from meshinfer.config import Settings
@@ -63,3 +64,33 @@ def test_the_owner_can_let_the_machine_sleep(
     monkeypatch.setattr(up, "_log_to_stderr", Mock())
     assert CliRunner().invoke(app, ["up", "--home", str(tmp_path), *options]).exit_code == 0
     assert run.call_args.args[0].stay_awake is stays_awake
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "limits"),
+    [
+        ({}, [], CacheLimits()),
+        ({"": "off", "_SIZE": "2GiB", "_AGE": "never"}, [], CacheLimits(False, 2 * 1024**3, 0)),
+        (
+            {"": "off"},
+            ["--disk-cache", "--disk-cache-size", "5MiB", "--disk-cache-age", "2d"],
+            CacheLimits(True, 5 * 1024**2, 172800),
+        ),
+        ({}, ["--no-disk-cache", "--disk-cache-size", "0"], CacheLimits(enabled=False)),
+        ({}, ["--disk-cache-size", "20"], None),
+        ({}, ["--disk-cache-age", "soon"], None),
+    ],
+)
+def test_the_owner_can_limit_the_cache_on_disk(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    variables: dict[str, str],
+    options: list[str],
+    limits: CacheLimits | None,
+) -> None:
+    for suffix, value in variables.items():
+        monkeypatch.setenv(f"MESHINFER_DISK_CACHE{suffix}", value)
+    monkeypatch.setattr(up, "_run", run := Mock())
+    monkeypatch.setattr(up, "_log_to_stderr", Mock())
+    assert CliRunner().invoke(app, ["up", "--home", str(tmp_path), *options]).exit_code == (0 if limits else 2)
+    assert [call.args[0].cache_limits for call in run.call_args_list] == ([limits] if limits else [])
