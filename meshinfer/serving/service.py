@@ -8,8 +8,8 @@ import trio
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.serving.cache_control import CacheControl
-from meshinfer.serving.cache_upkeep import keep_cache_bounded
 from meshinfer.serving.caches.sync import CacheSync
+from meshinfer.serving.caches.upkeep import keep_cache_bounded
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.planner_client import PlannerClient

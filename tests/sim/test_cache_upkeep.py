@@ -8,7 +8,7 @@ from random import Random
 import trio
 from trio.testing import MockClock
 
-from meshinfer.serving.cache_upkeep import TRIM_SECONDS, TRIMS_PER_EXPIRY
+from meshinfer.serving.caches.upkeep import TRIM_SECONDS, TRIMS_PER_EXPIRY
 from meshinfer.testing.cluster import Cluster
 from meshinfer.topology.card import ModelVersion
 from tests.caches.store_kit import KIND, conversation, put_chain
