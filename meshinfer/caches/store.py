@@ -51,6 +51,8 @@ class BlockStore:
         self.clock = clock
         self._storage: Storage = MemoryStorage() if directory is None else DiskStorage(directory)
         self._has_warned = False
+        self._unrecorded: CacheLimits | None = None
+        """Limits that a full disk has refused. `trim` tries again."""
 
     @classmethod
     def switched_off(cls) -> BlockStore:
@@ -77,7 +79,9 @@ class BlockStore:
         if self.limits.enabled and not limits.enabled:
             self.clear()  # first, because a full disk cannot record the limits
         with self._tolerant():
+            self._unrecorded = limits
             self._storage.update(lambda state: replace(state, limits=limits))
+            self._unrecorded = None
         self.expire()
 
     @property
@@ -223,6 +227,8 @@ class BlockStore:
 
     def trim(self) -> None:
         """Give way if other programs have filled the disk. Unlike `expire`, it is fast if there is nothing to do."""
+        if self._unrecorded:
+            self.set_limits(self._unrecorded)
         with self._tolerant():
             self._storage.restore()
         if self.size_bytes > self.capacity_bytes():

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -225,6 +226,18 @@ def test_a_full_disk_refuses_a_block_and_warns_once(
     assert (block_files(directory), store.usage()) == ([], [])
     assert [record.levelname for record in caplog.records].count("WARNING") == 1
     assert store.put(block(FIRST))
+
+
+def test_switching_off_on_a_full_disk_deletes_at_once_and_is_recorded_later(
+    store: BlockStore, other: BlockStore, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put(block(FIRST))
+    with monkeypatch.context() as patch:
+        patch.setattr(storage, "write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+        store.set_limits(CacheLimits(enabled=False))
+    assert block_files(directory) == []
+    store.trim()
+    assert not other.limits.enabled
 
 
 def test_a_file_in_place_of_the_directory_is_an_empty_store(store: BlockStore, directory: Path) -> None:
