@@ -45,6 +45,7 @@ class RunnerCounters:
     clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
     """The time in seconds. Simulations have a virtual one."""
     cached_tokens: int = field(default=0, kw_only=True)
+    restoring_bytes: int = field(default=0, kw_only=True)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
@@ -90,7 +91,7 @@ class RunnerCounters:
 
     def be_idle(self) -> None:
         """No step is running: it has ended, or its instance has."""
-        self.busy_since, self.busy_tokens = None, 0
+        self.busy_since, self.busy_tokens, self.restoring_bytes = None, 0, 0
 
     @property
     def busy_seconds(self) -> float:

@@ -140,7 +140,7 @@ class LastStage:
                     raise ProtocolError(f"tokens from position {position}", expected=f"from {len(row.seen)} at most")
                 row.seen[position:] = ids[:count]  # a recall step has brought all earlier tokens
         if not control.samples:
-            return StepAnswer(kept=control.kept)
+            return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:
             return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits)))
         goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.pipeline.step_timeout import FACTOR, StepTimeout
+from meshinfer.pipeline.step_timeout import FACTOR, UNKNOWN_SECONDS, StepTimeout
 from meshinfer.wire.steps import StepControl
 
 
@@ -66,8 +66,7 @@ class PendingSteps:
 
     @property
     def awaits_answer(self) -> bool:
-        """Whether an answer is due. The very first step is answered when all stages are connected."""
-        return bool(self._steps) and not self._steps[-1].control.asks_for_kept
+        return bool(self._steps)
 
     def issue(self, control: StepControl, now: float) -> PendingStep:
         """Number the next step. The caller sets its `sent_at`."""
@@ -78,8 +77,6 @@ class PendingSteps:
             pending.tells_time = all(other.is_decode for other in self._steps)
         else:
             self.may_be_noticed_late()
-        if self._steps and self._steps[0].control.asks_for_kept:
-            self._steps[0].issued_at = self._steps[0].sent_at = now  # until now, a stage may have been loading
         self._steps.append(pending)
         return pending
 
@@ -111,6 +108,7 @@ class PendingSteps:
             if not pending.follows_chunk:
                 pending.seconds /= control.parts.count("compute") or self._stages
             pending.seconds = max(pending.seconds, pending.sent_at - pending.issued_at)
+        if pending.chunk_tokens or control.restore:
             self._chunk_answered_at = now
         self._answered_at = now
         return pending
@@ -122,6 +120,8 @@ class PendingSteps:
         allowed = self.timeout.allowance(oldest.chunk_tokens, control.context_tokens)
         if control.has_draft_tokens:  # without fast kernels, each of them takes as long as a decode step
             allowed = max(allowed, self.timeout.allowance(control.rows[0][2], control.context_tokens))
+        if control.restore:  # the agent of a stage that hangs notices it earlier
+            allowed = control.restore.most_seconds + UNKNOWN_SECONDS
         # No average predicts a step that copies a long KV cache, but the first stage had to copy its part as well.
         allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))
         return oldest.step, max(oldest.sent_at, self._answered_at), allowed + self._compile_seconds

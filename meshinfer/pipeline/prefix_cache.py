@@ -5,7 +5,8 @@
                    └──a session starts with these tokens───┘
 
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
-(a *replay log*), which a replaced later stage may need. Afterwards both are kept, and are found by the tokens alone.
+(a *replay log*), which a replaced later stage may need. Afterwards its caches are kept, and are found by the tokens alone. The log
+is kept only if the pipeline broke.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
 caches are valid up to the first token that differs. Caches that cannot be truncated are valid up to their latest snapshot
 before that token (`pipeline.snapshots`). Snapshots never change, so sessions and entries share them.
@@ -13,11 +14,10 @@ before that token (`pipeline.snapshots`). Snapshots never change, so sessions an
 **Memory** stays within what was reserved for the placement. Running sessions go first; those of a micro-batch are padded to
 its longest. The prefix cache and replay logs use the rest. When that is full, these are dropped in this order:
 
-1. Logs of ended sessions. For models with snapshots, then the beginnings of other logs, which may be larger than their KV
-   caches, and the minor snapshots of all sessions.
+1. For models with snapshots: the beginnings of logs, which may be larger than their KV caches, and minor snapshots.
 2. Caches of ended sessions, the least recently used first. A cache loses only its end, if it can be truncated or has a snapshot.
-3. Logs of other sessions, the longest first. If a neighbour is lost, this stage computes those sessions again.
-   If caches cannot be truncated, a log keeps its end: later stages need it to catch up with the steps that were in flight.
+3. Logs, the longest first. A log loses its beginning: a replica on disk makes that part needless. Without one, this stage
+   computes the session again if the next stage is lost.
 4. The remaining snapshots, the least valuable first.
 5. Caches of interrupted sessions, which their origins are about to reopen: only if running sessions need their slots or
    their tokens.
@@ -41,6 +41,7 @@ from typing import Generic, TypeVar
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import SequenceCache, Snapshot
+from meshinfer.pipeline.block_reader import DiskLookup
 from meshinfer.pipeline.replay_log import ReplayLog
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
 from meshinfer.wire.steps import SessionStart
@@ -103,6 +104,10 @@ class Trace:
     """So many of `tokens` have not changed since `pipeline.block_writer` handled them."""
     is_cleared: bool = False
     """A user has cleared the prefix cache while it ran."""
+    lowest: int = 0
+    """The fewest tokens to which its cache could be truncated when it was recalled."""
+    lookup: DiskLookup | None = None
+    """From its recall until it computes, if it may be restored from disk."""
 
     def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
         """Add those that it wants."""
@@ -174,6 +179,18 @@ def _snapshot_bytes(owners: Iterable[Trace | KeptCaches[_Cache]]) -> int:
     return sum({id(each): each.size_bytes for owner in owners for each in owner.snapshots.values()}.values())
 
 
+def _shorten_logs(logs: Sequence[ReplayLog], size_bytes: int, spared: int = 0) -> int:
+    """Drop the beginnings of logs to free `size_bytes`, but not the last `spared` bytes of each. Returns the freed bytes."""
+    freed = 0
+    for log in logs:
+        if freed < size_bytes:
+            before = log.size_bytes
+            dropped = max(size_bytes - freed, before // _LEAST_EVICTED_PART)  # at least a part: the rest is copied
+            log.keep_end(max(before - dropped, spared))
+            freed += before - log.size_bytes
+    return freed
+
+
 class SessionTable(Generic[_Cache]):
     """The sessions of one stage.
 
@@ -193,8 +210,8 @@ class SessionTable(Generic[_Cache]):
         """Memory that is reserved for snapshots. They also use what the running sessions leave."""
         self.bytes_beside_pool: int | None = None
         """Memory in addition to `snapshot_bytes`, if the KV pool is allocated at once."""
-        self.keeps_log_ends = False
-        """Whether logs lose their beginning first. Set for models whose caches cannot be truncated."""
+        self.has_large_logs = False
+        """Logs are shortened before caches are evicted. Set for models with snapshots, whose caches grow little."""
         self._running: dict[int, Trace] = {}
         """Sessions that a step has started and none has ended, by number."""
         self._kept: list[KeptCaches[_Cache]] = []
@@ -217,6 +234,10 @@ class SessionTable(Generic[_Cache]):
         logs = sum(trace.log.size_bytes for trace in self._running.values() if trace.log)
         snapshots = _snapshot_bytes([*self._kept, *self._running.values()])
         return logs + snapshots + sum(kept.size_bytes for kept in self._kept)
+
+    def cache_bytes(self, tokens: int) -> int:
+        """Size of the caches of a session of this length."""
+        return self.fixed_bytes + tokens * self.token_bytes
 
     def resize(self, max_sessions: int, context_tokens: int) -> None:
         """Take the limits of another epoch."""
@@ -266,7 +287,7 @@ class SessionTable(Generic[_Cache]):
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
         if trace.is_cleared and not is_interrupted:
             return
-        kept = KeptCaches(trace.tokens, caches, trace.log, is_interrupted, trace.snapshots)
+        kept = KeptCaches(trace.tokens, caches, trace.log if is_interrupted else None, is_interrupted, trace.snapshots)
         for other in () if is_interrupted else self._kept:
             if other.usable_length(kept.tokens) == len(kept.tokens):  # the new ones would add nothing
                 other.absorb(kept)
@@ -300,10 +321,6 @@ class SessionTable(Generic[_Cache]):
         if now >= self._held_until:
             for kept in self._kept:
                 kept.is_interrupted = False
-
-    def kept_sequences(self, most: int) -> tuple[tuple[int, ...], ...]:
-        """The tokens of the entries, at most that many sequences, the latest first."""
-        return tuple(tuple(kept.tokens) for kept in self._kept[-1 : -most - 1 : -1])
 
     def usable_length(self, tokens: Sequence[int]) -> int:
         """For how many of `tokens` a session would get a cache hit."""
@@ -347,12 +364,11 @@ class SessionTable(Generic[_Cache]):
         return True
 
     def make_room_beside_pool(self, size_bytes: int) -> bool:
-        """Drop logs and entries of ended sessions, so that an entry of this size can leave the pool. False if that is not enough."""
+        """Drop entries of ended sessions, so that an entry of this size can leave the pool. False if that is not enough."""
         ended = [kept for kept in self._kept if not kept.is_interrupted]
         excess = self.size_bytes + size_bytes - (self.bytes_beside_pool or 0) - self.snapshot_bytes
         if excess > sum(kept.size_bytes for kept in ended):
             return False
-        excess -= self._drop_logs(ended, excess)
         for kept in ended:
             if excess > 0 and kept.size_bytes:
                 excess -= kept.size_bytes
@@ -397,11 +413,10 @@ class SessionTable(Generic[_Cache]):
         if (excess := self.size_bytes - limit) <= 0:
             return
         ended = [kept for kept in self._kept if not kept.is_interrupted]
-        others = [*(kept for kept in self._kept if kept.is_interrupted), *(one for one in running if not one.promised)]
-        others.sort(key=lambda one: one.log.size_bytes if one.log else 0, reverse=True)
-        excess -= self._drop_logs(ended, excess)
-        if self.keeps_log_ends:
-            excess -= self._evict_logs(others, excess, max(0, limit) // (_LOG_ENDS_PART * max(1, len(others))))
+        logs = [one.log for one in (*self._kept, *(one for one in running if not one.promised)) if one.log]
+        logs.sort(key=lambda log: log.size_bytes, reverse=True)
+        if self.has_large_logs:
+            excess -= _shorten_logs(logs, excess, max(0, limit) // (_LOG_ENDS_PART * max(1, len(logs))))
         excess -= self._evict_snapshots(excess, MAIN_SNAPSHOTS)
         for kept in ended:
             while excess > 0 and kept in self._kept:
@@ -412,8 +427,9 @@ class SessionTable(Generic[_Cache]):
                 else:
                     self._evict(kept, self._tokens_to_free(kept, excess))
                 excess = self.size_bytes - limit
-        excess -= self._evict_logs(others, excess)
-        self._evict_snapshots(excess)
+        if excess > 0:
+            _shorten_logs([log for log in logs if any(log is one.log for one in (*self._kept, *running))], excess)
+            self._evict_snapshots(self.size_bytes - limit)
 
     def _is_in_pool(self, kept: KeptCaches[_Cache]) -> bool:
         return self.bytes_beside_pool is not None and not kept.caches.size_bytes
@@ -426,29 +442,6 @@ class SessionTable(Generic[_Cache]):
                 return
             if not kept.is_interrupted:
                 self._evict(kept, excess)
-
-    def _drop_logs(self, entries: Sequence[KeptCaches[_Cache]], size_bytes: int) -> int:
-        """Drop whole logs to free `size_bytes`. Returns the freed bytes."""
-        freed = 0
-        for kept in entries:
-            if freed < size_bytes and kept.log:
-                freed += kept.log.size_bytes
-                kept.log = None
-        return freed
-
-    def _evict_logs(self, owners: Sequence[Trace | KeptCaches[_Cache]], size_bytes: int, spared: int = 0) -> int:
-        """Drop logs, or their beginnings, to free `size_bytes`, but not the last `spared` bytes of each. Returns the freed bytes."""
-        freed = 0
-        for one in owners:
-            if freed < size_bytes and one.log:
-                before = one.log.size_bytes
-                if self.keeps_log_ends:  # at least a part, because the rest is copied
-                    left = before - max(size_bytes - freed, before // _LEAST_EVICTED_PART)
-                    one.log.keep_end(max(left, spared))
-                else:
-                    one.log = None
-                freed += before - (one.log.size_bytes if one.log else 0)
-        return freed
 
     def _evict_interrupted(self, free_slots: int, free_tokens: int) -> None:
         interrupted = [kept for kept in self._kept if kept.is_interrupted]

@@ -1,4 +1,4 @@
-"""Plans how to resume a session after a repair, so that only what is missing is computed again.
+"""Plans how a session continues from what the stages have, so that only what is missing is computed. Pure.
 `pipeline.scheduler` carries the plan out.
 
 Each stage reports up to which position its caches are valid and whether it can replay the outputs that it sent to the
@@ -16,6 +16,9 @@ Example: the second of three stages was lost after 900 tokens, in the middle of 
 Once every stage stands at the same position, the remaining tokens are an ordinary prompt, which is prefilled. A
 stage may already hold the last token too, as seat 0 does here, and may be unable to cut it off (a sliding window that
 has wrapped, a recurrent state). Then all stages catch up with it: the last step runs that token and samples the next.
+
+Before that, stages may restore a position from their disks (`plan_restoring`). They then report again, and the plan is made from
+what they really have. So a block that is damaged or gone only changes the plan.
 """
 
 from __future__ import annotations
@@ -26,7 +29,15 @@ from itertools import pairwise
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.batching import CacheHandle
-from meshinfer.wire.steps import Kept, Part
+from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
+from meshinfer.wire.steps import DiskRestore, Kept, Part, Stored
+
+MOST_RESTORES = 8
+"""Rounds of reading for one session. Each further one follows a block that could not be used."""
+LEAST_READ_SECONDS = 10.0
+MOST_READ_SECONDS = 240.0
+"""A stage may read for as long as computing would take, within these limits. An origin waits 600 s for progress."""
+_UNKNOWN_TOKEN_SECONDS = 1e-3
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,9 +73,10 @@ def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: 
     Raises:
         ProtocolError: the reports contradict the session or the number of stages.
     """
-    if len(kept) != stages or any(not max((each.lowest, *each.snapshots)) <= each.position <= tokens for each in kept):
-        raise ProtocolError(f"{kept} of a session", expected=f"{stages} stages with positions up to {tokens}")
-    starts = _starts([_without_last(stage, tokens) for stage in kept[:-1]], _for_logits(kept[-1], tokens))
+    _check(kept, stages, tokens)
+    starts = [_for_logits(kept[-1], tokens)]
+    for stage in reversed(kept[:-1]):
+        starts.insert(0, _for_outputs(_without_last(stage, tokens), starts[0]))
     # A stage restores a snapshot only with a step that it computes.
     restored = (start + 1 for start, stage in zip(starts, kept, strict=True) if 0 < start < stage.lowest)
     position = max(*starts, *restored, least)
@@ -73,6 +85,48 @@ def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: 
         edges.add(tokens - 1)
     steps = (ResumeStep(a, b, _parts(starts, a), samples=b == tokens) for a, b in pairwise(sorted(edges)))
     return ResumePlan(tuple(steps), position)
+
+
+def plan_restoring(kept: Sequence[Kept], stages: int, tokens: int) -> tuple[int, ...]:
+    """The position that each stage restores from its disk, or 0, so that reading and computing take the least time in all.
+
+    A restored stage has no outputs to replay. So it must not pass the position from which the next stage computes.
+    Arguments and errors are those of `plan_resuming`.
+    """
+    _check(kept, stages, tokens)
+    # The fastest choice for the later stages, by the position from which they need the outputs of this one.
+    best: dict[int, tuple[float, tuple[int, ...]]] = {tokens - 1: (0.0, ())}
+    for index, stage in enumerate(reversed(kept)):
+        later, best = best, {}
+        for wanted, (seconds, positions) in later.items():
+            in_memory = _for_outputs(_without_last(stage, tokens), wanted) if index else _for_logits(stage, tokens)
+            choices = [(in_memory, 0, 0.0)]
+            if stage.stored and (stored := _stored_up_to(stage.stored, wanted)) >= in_memory + LEAST_SHARED_TOKENS:
+                choices.append((stored, stored, stage.stored.seconds * stored / stage.stored.positions[-1]))
+            for start, restored, read_seconds in choices:
+                choice = seconds + read_seconds + _compute_seconds(stage, tokens - start), (restored, *positions)
+                best[start] = min(choice, best.get(start, choice))
+    return min(best.values())[1]
+
+
+def _check(kept: Sequence[Kept], stages: int, tokens: int) -> None:
+    def is_possible(stage: Kept) -> bool:
+        stored = (0, *(stage.stored.positions if stage.stored else ()), tokens)
+        in_memory = max((stage.lowest, *stage.snapshots)) <= stage.position <= tokens
+        return in_memory and all(a < b for a, b in pairwise(stored))
+
+    if len(kept) != stages or not all(map(is_possible, kept)):
+        raise ProtocolError(f"{kept} of a session", expected=f"{stages} stages with positions up to {tokens}")
+
+
+def _stored_up_to(stored: Stored, wanted: int) -> int:
+    if stored.is_truncatable:
+        return min(wanted, stored.positions[-1])
+    return max((position for position in stored.positions if position <= wanted), default=0)
+
+
+def _compute_seconds(stage: Kept, tokens: int) -> float:
+    return tokens * (stage.token_seconds or _UNKNOWN_TOKEN_SECONDS)
 
 
 def _without_last(stage: Kept, tokens: int) -> Kept:
@@ -92,16 +146,11 @@ def _back_to(stage: Kept, wanted: int) -> int:
     return max((position for position in stage.snapshots if position <= wanted), default=0)
 
 
-def _starts(before: Sequence[Kept], last: int) -> list[int]:
-    """First position that each stage computes."""
-    starts = [last]
-    for stage in reversed(before):
-        wanted = starts[0]  # first position for which the next stage needs this stage's outputs
-        if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
-            starts.insert(0, stage.position)
-        else:
-            starts.insert(0, _back_to(stage, wanted))
-    return starts
+def _for_outputs(stage: Kept, wanted: int) -> int:
+    """First position that a stage computes, if the next one needs its outputs from `wanted` on."""
+    if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
+        return stage.position
+    return _back_to(stage, wanted)
 
 
 def _parts(starts: Sequence[int], position: int) -> tuple[Part, ...]:
@@ -128,6 +177,34 @@ class ResumedSession:
     """The token that the plan's last step sampled, if it samples and has been answered."""
     sent_tokens: int = 0
     """Tokens of the plan's next step that were sent as shorter steps."""
+    restore: DiskRestore | None = None
+    """What the stages are to read before there is a plan, until that is sent."""
+    _kept: Sequence[Kept] = ()
+    _restores: int = 0
+
+    def recalled(self, session: int, kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: int) -> None:
+        """Take the reports of all stages, and set `restore` or `plan`. See `plan_resuming`."""
+        self._kept, positions = kept, plan_restoring(kept, stages, tokens)
+        if any(positions) and self._restores < MOST_RESTORES:
+            self._restores += 1
+            seconds = sum(map(_compute_seconds, kept, positions))
+            self.restore = DiskRestore(session, positions, min(max(seconds, LEAST_READ_SECONDS), MOST_READ_SECONDS))
+        else:
+            self.plan = plan_resuming(kept, stages, tokens, chunk_tokens)
+
+    def restored(self, restore: DiskRestore, reports: Sequence[Kept], tokens: int, chunk_tokens: int) -> None:
+        """As `recalled`, with new reports of the stages that have read."""
+        readers = [index for index, position in enumerate(restore.positions) if position]
+        if len(reports) != len(readers):
+            raise ProtocolError(f"{len(reports)} reports", expected=f"one from each of the stages {readers}")
+        changed = dict(zip(readers, reports, strict=True))
+        kept = [changed.get(index, stage) for index, stage in enumerate(self._kept)]
+        self.recalled(restore.session, kept, len(kept), tokens, chunk_tokens)
+
+    @property
+    def has_step(self) -> bool:
+        """Whether a step of it can be sent now."""
+        return not self.is_recalled or self.restore is not None or self.next_step is not None
 
     @property
     def next_step(self) -> ResumeStep | None:

@@ -19,10 +19,10 @@ and it is resumed with the tokens that it has, as after a repair. Its origin onl
 is next. Each becomes a *step* with the next number, and the last stage answers every step, in order. Several steps are in
 flight: one decode step of each micro-batch, and as many prefill steps as keep all stages at work on a long prompt.
 
-**Prefix cache.** If this stage has a cache hit for a session, or its origin had it open before, every stage first
-reports what it has (a cache lookup, or *recall*). Missing parts are computed (`pipeline.resume`), one chunk per turn
-while the others run on; then the session joins a micro-batch. After a repair, this stage also completes the entries
-that no client has asked for yet (`pipeline.completing`). Chunks end where the stages take snapshots (`pipeline.snapshots`).
+**Prefix cache.** If this stage has a cache hit for a session, in memory or on disk, or its origin had it open before, every
+stage first reports what it has (a cache lookup, or *recall*). Stages restore what pays from their disks. Missing parts are computed
+(`pipeline.resume`), one chunk per turn while the others run on; then the session joins a micro-batch. Chunks end where the stages
+take snapshots (`pipeline.snapshots`).
 
 **Errors.** A session that fails ends alone. A lost neighbour ends every session: `PipelineBroken`.
 """
@@ -33,20 +33,17 @@ import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import cast
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.batching import Forward, MicroBatches
 from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.chunk_size import ChunkSize
-from meshinfer.pipeline.completing import MOST_SEQUENCES, CacheBackfill, NoOrigin
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
-from meshinfer.pipeline.resume import ResumedSession, plan_resuming
+from meshinfer.pipeline.resume import ResumedSession
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots, tokens_to_snapshot
 from meshinfer.pipeline.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
@@ -54,7 +51,7 @@ from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSession
 from meshinfer.planning.kv_pool import KvPool, PoolClaim
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Frame, FrameKind
-from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, RunnerRecord, Sampling, SessionFailed
+from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, RunnerRecord, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import MAX_STARTED, Kept, SessionStart, StepAnswer, StepControl
 
@@ -67,6 +64,9 @@ LEAST_WAIT_SECONDS = 0.1
 HELD_UP_SECONDS = 0.5
 """A wait that ends so much later than it should means that this process was stopped: the other stages may have been, too, or
 their answer lies in the socket. The time for the step then begins again."""
+LONG_PROMPT_TOKENS = 512
+"""A first stage that has joined in a repair asks the others about prompts of this length, even without a hit of its own. That takes
+one traversal of the pipeline: less than 1 % of their prefill."""
 
 
 class FirstStage:
@@ -116,7 +116,7 @@ class FirstStage:
         later_layers = placement.layer_count / placement.seats[0].end - 1
         self._pending = PendingSteps(self._stages, later_layers, self._in_flight.compile_seconds)
         self._reported_at = 0.0
-        self._backfill = CacheBackfill()
+        self._is_newcomer = self._stages > 1 and load.epoch > 1 and not stepper.sessions.kept
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
@@ -136,8 +136,7 @@ class FirstStage:
 
     @property
     def running(self) -> int:
-        """Sessions of clients that run."""
-        return sum(not session.only_completes for session in self._running.values())
+        return len(self._running)
 
     @property
     def waiting(self) -> int:
@@ -145,8 +144,8 @@ class FirstStage:
 
     @property
     def sessions(self) -> list[ScheduledSession]:
-        """Sessions of clients that wait or run."""
-        return [session for session in (*self._waiting, *self._running.values()) if not session.only_completes]
+        """Sessions that wait or run."""
+        return [*self._waiting, *self._running.values()]
 
     @property
     def micro_batches(self) -> int:
@@ -158,16 +157,12 @@ class FirstStage:
         """Whether `turn` would do anything."""
         if self._running or self._pending.awaits_answer or self._unsent_ends or self._batches.has_operations:
             return True
-        return self._can_complete or self._next_admitted() is not None
+        return self._next_admitted() is not None
 
     def expect(self, seconds_per_token: float) -> None:
         """Set how long this stage takes per prompt token; the other stages are unknown until their first answer."""
         self._pending.timeout.expect(seconds_per_token)
         self._chunks.expect(seconds_per_token)
-
-    def complete_kept(self) -> None:
-        """The pipeline is new or repaired: find out which prefix cache entries to complete. Call this before any other step."""
-        self._issue(StepControl(asks_for_kept=True))
 
     # --- sessions -------------------------------------------------------------------------------
 
@@ -226,8 +221,6 @@ class FirstStage:
         if self._unsent_ends and self._batches.prompts():
             self._restart_overtaken()
         self._admit_waiting()
-        if self._can_complete:
-            self._complete_next()
         if self._send_next():
             return
         if not self._running and (self._unsent_ends or self._batches.has_operations):
@@ -264,7 +257,7 @@ class FirstStage:
         batches = self._batches
         if (prompts or self._resuming) and (ahead := batches.ahead()):
             return ahead[0]  # the GPU computes it before any chunk, and a session that joins would make it useless
-        resuming = [number for number, each in self._resuming.items() if not each.is_recalled or each.next_step]
+        resuming = [number for number, each in self._resuming.items() if each.has_step]
         turn = self._shares.choose(
             [*resuming, *prompts], batches.ready(), batches.in_flight(), may_prefill=self._may_prefill
         )
@@ -305,30 +298,7 @@ class FirstStage:
         in_flight = sum(not pending.is_decode for pending in self._pending if pending.control.rows)
         return in_flight < (self._in_flight.prefill_steps if self._batches.decoding else self._stages + 1)
 
-    @property
-    def _can_complete(self) -> bool:
-        return not self._running and not self._waiting and self._backfill.is_due(self._now())
-
-    def _complete_next(self) -> None:
-        """Open a session that completes a prefix cache entry."""
-        self._numbers += 1
-        record = OpenSession(
-            session_id=SessionId(f"{self._numbers:032x}"),
-            instance_id=self._load.instance_id,
-            epoch=self._load.epoch,
-            token_ids=self._backfill.take(),
-            emitted=0,
-            max_new_tokens=1,
-            stop_token_ids=(),
-            sampling=Sampling(seed=0),
-            resumed=True,
-        )
-        self._admit(ScheduledSession(self._numbers, record, cast("Channel", NoOrigin()), has_begun=False))
-
     def _admit_waiting(self) -> None:
-        for session in [session for session in self._running.values() if self._waiting and session.only_completes]:
-            self._end([session.number])
-            self._backfill.put_back(session.record.token_ids)
         while self._waiting and len(self._unsent_starts) < MAX_STARTED:
             if self._preempt_for_begun():
                 continue
@@ -404,14 +374,8 @@ class FirstStage:
         control = pending.control
         if control.rows:
             self._shares.charge(pending.sessions, pending.seconds)
-        if control.asks_for_kept:
-            own = self._stepper.sessions.kept_sequences(MOST_SEQUENCES)
-            fitting = [tokens for tokens in answer.kept_sequences if len(tokens) <= self._pool.tokens]
-            self._backfill.plan(own, fitting, now)
-            self._backfill.snapshots = dict(zip(answer.kept_sequences, answer.kept_snapshots, strict=False))
-            self._backfill.snapshots |= {tokens: self._stepper.sessions.snapshot_positions(tokens) for tokens in own}
-        elif control.recalls:
-            self._recalled(control.rows[0], answer.kept)
+        if control.recalls or control.restore:
+            self._reported(control, answer.kept)
         elif control.samples:
             self._sampled(pending, answer, now)
         elif control.rows:
@@ -467,7 +431,8 @@ class FirstStage:
         record = session.record
         self._running[session.number] = session
         self._shares.add(session.number)
-        session.snapshots = self._snapshots_for(session)
+        cached = self._cached_length(record)
+        session.snapshots = self._snapshots_for(session, cached)
         self._unsent_starts.append(
             SessionStart(
                 number=session.number,
@@ -484,40 +449,46 @@ class FirstStage:
                 stores_cache=record.stores_cache and record.shares_caches,
             )
         )
-        if record.resumed or (record.shares_caches and self._is_kept(record)):
+        others_may_have_it = self._is_newcomer and record.shares_caches and len(record.token_ids) >= LONG_PROMPT_TOKENS
+        if record.resumed or cached >= LEAST_SHARED_TOKENS or others_may_have_it:
             self._resuming[session.number] = ResumedSession(self._batches.set_aside())
         else:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
-    def _snapshots_for(self, session: ScheduledSession) -> tuple[int, ...]:
+    def _cached_length(self, record: OpenSession) -> int:
+        """The longest cache hit of this stage, in memory or on disk."""
+        if not record.shares_caches:
+            return 0
+        tokens, reader = record.token_ids, self._stepper.reader
+        stored = reader.positions(tokens, len(tokens) - 1) if reader else ()
+        return max((self._stepper.sessions.usable_length(tokens), *stored))
+
+    def _snapshots_for(self, session: ScheduledSession, cached: int) -> tuple[int, ...]:
         record, kept = session.record, self._stepper.sessions
         if not (self._stepper.needs_snapshots and record.shares_caches):
             return ()
         tokens = record.token_ids
-        if session.only_completes:
-            return self._backfill.snapshots.get(tokens, ())
-        held, cached, shared = kept.snapshot_positions(tokens), kept.usable_length(tokens), kept.shared_length(tokens)
+        held, shared = kept.snapshot_positions(tokens), kept.shared_length(tokens)
         return choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
-        """Whether this stage has a cache hit that saves a session at `position` more time than a cache lookup takes."""
+        """Whether this stage has a hit in memory that saves a session at `position` more time than a cache lookup takes."""
         return self._stepper.sessions.usable_length(record.token_ids) >= position + LEAST_SHARED_TOKENS
 
-    def _recalled(self, row: tuple[int, int, int], kept: Sequence[Kept]) -> None:
-        number, _, tokens = row
-        if resuming := self._resuming.get(number):
-            chunk_tokens = self._chunks.most_shared_tokens
-            if self._running[number].only_completes:  # as if one more token followed: no logits are needed now
-                plan = plan_resuming(kept, self._stages, tokens + 1, chunk_tokens, least=tokens)
-            else:
-                plan = plan_resuming(kept, self._stages, tokens, chunk_tokens)
-            resuming.plan = plan
-            log.info(
-                "session %d: the stages have or restore %d of %d tokens, the rest is prefilled",
-                number,
-                plan.position,
-                tokens,
-            )
+    def _reported(self, control: StepControl, kept: Sequence[Kept]) -> None:
+        """The stages have answered a recall step, or one that restores from disk."""
+        restore = control.restore
+        number = restore.session if restore else control.rows[0][0]
+        if (resuming := self._resuming.get(number)) is None or (restore and not restore.collects):
+            return
+        tokens, chunk_tokens = len(self._running[number].record.token_ids), self._chunks.most_shared_tokens
+        if restore:
+            resuming.restored(restore, kept, tokens, chunk_tokens)
+        else:
+            resuming.recalled(number, kept, self._stages, tokens, chunk_tokens)
+        if resuming.plan:
+            text = "session %d: the stages have or restore %d of %d tokens, the rest is prefilled"
+            log.info(text, number, resuming.plan.position, tokens)
 
     def _finish_resuming(self) -> None:
         """Insert the sessions whose plans are carried out into the batches."""
@@ -525,24 +496,30 @@ class FirstStage:
             if resuming.plan is None or resuming.next_step or not resuming.can_continue:
                 continue
             session = self._running[number]
-            if session.only_completes:
-                self._end([number])
-                continue
             token_ids, speculates = (*session.record.token_ids, *session.generated), session.record.guesses
             self._batches.insert(number, token_ids, resuming.cache, resuming.plan.position, guesses=speculates)
             del self._resuming[number]
 
     def _send_resume_step(self, number: int) -> None:
-        """Send the session's recall, or the next step of its plan."""
-        resuming, token_ids = self._resuming[number], self._running[number].record.token_ids
+        """Send the session's recall, the steps that restore it from disk, or the next step of its plan."""
+        resuming, record = self._resuming[number], self._running[number].record
+        token_ids, cache = record.token_ids, resuming.cache.number
+        if restore := resuming.restore:
+            resuming.restore = None
+            log.info("session %d: the stages restore %s tokens from disk", number, restore.positions)
+            self._batches.reads_prompt()
+            self._issue(StepControl(restore=restore))
+            self._issue(StepControl(restore=replace(restore, collects=True)))
+            return
         if (step := resuming.next_step) is None:
             resuming.is_recalled = True
-            row = (number, 0, len(token_ids))
-            self._issue(StepControl(cache=resuming.cache.number, rows=(row,), recalls=True), [token_ids])
+            rows = ((number, 0, len(token_ids)),)
+            control = StepControl(cache=cache, rows=rows, recalls=True, looks_on_disk=record.shares_caches)
+            self._issue(control, [token_ids])
             return
         step = resuming.take_step(self._chunk_tokens(number, range(step.start, step.end)))
         row = (number, step.start, step.end - step.start)
-        control = StepControl(cache=resuming.cache.number, rows=(row,), samples=step.samples, parts=step.parts)
+        control = StepControl(cache=cache, rows=(row,), samples=step.samples, parts=step.parts)
         self._batches.reads_prompt()
         self._issue(control, [token_ids[step.start : step.end]])
 

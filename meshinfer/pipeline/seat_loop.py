@@ -32,7 +32,6 @@ from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array, EngineChannel, EngineHop
 from meshinfer.pipeline.all_reduce import RankExchange
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import answer_with_kept
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
@@ -68,7 +67,7 @@ from meshinfer.wire.runner_control import (
     Rebind,
     RunnerMessage,
 )
-from meshinfer.wire.steps import StepAnswer, StepControl
+from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
 
 log = logging.getLogger(__name__)
 
@@ -180,7 +179,7 @@ class SeatLoop:
         self._step = 0
         """Number of the last step that arrived."""
         self._early: list[Frame] = []
-        """Steps that arrived before all channels were open. The first stage sends only one (`pipeline.completing`)."""
+        """Steps that arrived before all channels were open."""
         self._broken = ""
         """Why this instance cannot continue; empty while it can."""
         self._refreshed_at = 0.0
@@ -320,8 +319,6 @@ class SeatLoop:
                     self._engine_hop = self._engine_channel.pipeline_hop(self._stepper.max_payload_bytes)
         if self._first_stage is not None:
             self._first_stage.expect(self._progress.prompt_seconds / self._progress.prompt_tokens)
-            if not self._is_alone:
-                self._first_stage.complete_kept()
         early, self._early = self._early, []
         for frame in early:
             self._receive_step(frame)
@@ -332,11 +329,22 @@ class SeatLoop:
         Raises:
             PipelineBroken: the step is useless.
         """
+        match self._end_of_epoch():
+            case Rebind(epoch=epoch):
+                raise PipelineBroken("sums", self._in_group_with[0], f"the instance goes on as epoch {epoch}")
+            case Broken(role, seat, reason, _, unanswered):
+                raise PipelineBroken(role, seat, reason, unanswered=unanswered)
+            case None:
+                pass
+
+    def _end_of_epoch(self) -> Broken | Rebind | None:
+        """A waiting message that makes the current step useless."""
         for mail in self._mailbox.news():
             if isinstance(mail, Rebind):
-                raise PipelineBroken("sums", self._in_group_with[0], f"the instance goes on as epoch {mail.epoch}")
+                return mail
             if mail.role != "origin" and (mail.channel is None or mail.channel in self._seat_channels.values()):
-                raise PipelineBroken(mail.role, mail.seat, mail.reason, unanswered=mail.unanswered)
+                return mail
+        return None
 
     def _warm_up(self) -> None:
         self._refresh()  # the agent's time limit for the warm-up depends on the memory that this runner reports
@@ -398,7 +406,7 @@ class SeatLoop:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
         control = decode(StepControl, frame.control, MAX_CONTROL_BYTES[frame.kind])
-        self._progress.begin_step(_tokens_of(control), control.context_tokens)
+        self._begin_step(control)
         tokens, carried = self._stepper.accept(control, frame.tensors)
         self._compute(frame.step, control, tokens, carried, frame.control, frame.tensors[:1])
 
@@ -411,13 +419,19 @@ class SeatLoop:
     def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
         """Run a step of this seat's own scheduler."""
         self._count_sessions()  # in a tensor group, the step waits for other ranks, which may have stopped
-        self._progress.begin_step(_tokens_of(control), control.context_tokens)
+        self._begin_step(control)
         if self._is_alone:
             self._compute(step, control, tokens, (), b"", ())
         else:
             encoded, tensors = encode(control), () if tokens is None else self._stepper.to_tensors([tokens])
             self._send_step(self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors))
             self._compute(step, control, tokens, (), encoded, tensors)
+
+    def _begin_step(self, control: StepControl) -> None:
+        progress = self._progress
+        if control.recalls or control.restore:
+            self._stepper.token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
+        progress.begin_step(_tokens_of(control) if self._stepper.computes(control) else 0, control.context_tokens)
 
     def _send_step(self, seats: Sequence[int], frame: Frame) -> None:
         for seat in seats:
@@ -459,18 +473,33 @@ class SeatLoop:
                 for channel, frame in held:
                     channel.send(frame)
         self._stepper.record()
-        self._progress.end_step(decode=control.samples and not control.has_draft_tokens)
+        is_decode = control.samples and not control.has_draft_tokens and self._stepper.computes(control)
+        self._progress.end_step(decode=is_decode)
+        if control.restore and not control.restore.collects:
+            self._read_from_disk(control.restore)
         if self._stepper.writer:
             self._stepper.writer.after_step(control)
         self._refresh()
+
+    def _read_from_disk(self, restore: DiskRestore) -> None:
+        """Each block counts as progress, so that the agent can tell a long restore from a hang."""
+        progress, deadline = self._progress, self._now() + restore.most_seconds
+
+        def goes_on() -> bool:
+            progress.begin_step(0)
+            return self._now() < deadline and self._end_of_epoch() is None
+
+        progress.begin_step(0)
+        progress.restoring_bytes = max(1, self._stepper.sessions.cache_bytes(max(restore.positions)))
+        self._stepper.read_from_disk(restore, goes_on, self._now)
+        progress.be_idle()
+        self._refreshed_at = 0.0
 
     def _finish(self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any) -> StepAnswer:
         run_ahead = partial(self._first_stage.run_ahead, control) if self._first_stage and self._is_alone else None
         answer = last_stage.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
         answer = with_draft_tokens(answer, control, self._stepper, last_stage)
         self._progress.tokens = last_stage.tokens
-        if control.asks_for_kept:
-            answer = answer_with_kept(answer, self._stepper.sessions)
         return answer
 
     def _send_record(self, origin: str, record: RunnerRecord) -> bool:
@@ -547,7 +576,7 @@ class SeatLoop:
 
 def _tokens_of(control: StepControl) -> int:
     """Prompt tokens in a step, or draft tokens: without fast kernels, each of these takes as long as a decode step."""
-    reads = not control.recalls and (control.has_draft_tokens or not control.samples)
+    reads = control.has_draft_tokens or not control.samples
     return sum(count for _, _, count in control.rows) if reads else 0
 
 

@@ -1,10 +1,11 @@
 """The engine-independent half of a stage: it checks each step, and tracks sessions, the prefix cache and replay logs.
 
-A step is one of three kinds (`wire.steps`):
+A step is one of four kinds (`wire.steps`):
 
-    run       a prefill chunk or a decode step       every stage computes
-    recall    a prefix cache lookup for a session    nothing is computed
-    restore   a step that resumes a session          each stage computes, replays or skips
+    run               a prefill chunk or a decode step       every stage computes
+    recall            a prefix cache lookup for a session    nothing is computed
+    read_from_disk    a session gets stored blocks           some stages read
+    restore           a step that resumes a session          each stage computes, replays or skips
 
 An engine subclasses `PipelineStage` and adds the methods of `engine.interface.EngineStage`.
 
@@ -15,20 +16,25 @@ of bounds. So input from another seat is compared with what this stage expects: 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Array, EngineStage
+from meshinfer.engine.interface import Array, EngineStage, SequenceCache
+from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.block_writer import BlockWriter
 from meshinfer.pipeline.disk_cache import DiskCache
-from meshinfer.pipeline.prefix_cache import KeptCaches, SessionTable, Trace
+from meshinfer.pipeline.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor
-from meshinfer.wire.steps import Kept, Part, StepControl
+from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
+
+_CAN_READ = 1 << 30
+"""A tensor rank adds this to a length that it exchanges. Ranks of earlier releases do not, and take no part in a lookup on disk."""
 
 
 class PipelineStage(EngineStage):
@@ -47,10 +53,14 @@ class PipelineStage(EngineStage):
         """None if the node has no store, or if the engine cannot export this model's KV cache."""
         self.writer: BlockWriter | None = None
         """Writes to `disk`."""
+        self.reader: BlockReader | None = None
+        """Reads from `disk`."""
+        self.token_seconds = 0.0
+        """Measured time to prefill a token; 0: unknown."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
-        self._sessions.keeps_log_ends = self.needs_snapshots
+        self._sessions.has_large_logs = self.needs_snapshots
         self._reserved_snapshots = 0
         self._can_log = self.leads and ReplayLog.can_log(self.outputs)
         self._knows_cache_sizes = False
@@ -77,6 +87,7 @@ class PipelineStage(EngineStage):
     def use_disk(self, disk: DiskCache) -> None:
         """Keep the prefix cache on disk too, from the next step on."""
         self.disk, self.writer = disk, BlockWriter(self, disk)
+        self.reader = BlockReader(self, disk)
 
     def set_stage(self, index: int, count: int) -> None:
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""
@@ -124,11 +135,21 @@ class PipelineStage(EngineStage):
         """
         if control.recalls:
             return replace(control, kept=(*control.kept, self.recall(control, tokens))), ()
+        if restore := control.restore:
+            self.run(control, None)
+            if restore.collects and self._restored_position(restore):
+                control = replace(control, restore=replace(restore, reports=(*restore.reports, self._collect(restore))))
+            return control, ()
         if control.parts:
             outputs = self.restore(control, control.parts[self._stage_index], tokens, carried)
             next_part = control.parts[self._stage_index + 1] if self._stage_index + 1 < self._stage_count else "compute"
             return control, outputs if next_part == "compute" else ()  # only a stage that computes needs them
         return control, self.run(control, tokens, carried)
+
+    def computes(self, control: StepControl) -> bool:
+        """Whether this stage runs its layers on the step's rows."""
+        own_part = control.parts[self._stage_index : self._stage_index + 1]
+        return own_part == ("compute",) if control.parts else not control.recalls
 
     def run(self, control: StepControl, tokens: Array | None, carried: Sequence[Array] = ()) -> Any:
         """Start and end the step's sessions, then run the layers.
@@ -146,7 +167,7 @@ class PipelineStage(EngineStage):
         return self._compute(control, tokens, carried)
 
     def recall(self, control: StepControl, tokens: Array) -> Kept:
-        """Give the step's session its longest prefix cache hit, or an empty KV cache.
+        """Give the step's session its longest cache hit in memory, or an empty KV cache. Report what is on disk.
 
         Args:
             control: the recall step.
@@ -158,25 +179,35 @@ class PipelineStage(EngineStage):
         self._apply(control)
         number, trace = self._one_session(control)
         ids = tokens.tolist()[0]
-        kept = self.sessions.recall(ids)
-        length = self._usable_length(kept, ids)
-        cache = kept.caches if kept and length else self.new_cache()
-        if kept and length:
-            trace.tokens, trace.log = kept.tokens, kept.log
-            trace.add_snapshots(kept.snapshots)
-            if length in kept.snapshots:
-                kept.snapshots[length].restore(cache)
-        del kept  # evictions must free its other snapshots
-        self.attach(number, cache, length, control.cache)
-        trace.cut(length)
-        self._take_snapshot(number, trace)
-        self.sessions.evict_to_fit()  # before `promised` is set: a log that is promised must fit
-        trace.promised = bool(trace.tokens) and trace.log is not None
-        start = trace.log.start if trace.log else 0
-        # Each rank evicts by itself, so the others may lack this one's snapshots.
-        earlier = () if self.is_rank else tuple(position for position in trace.snapshots if position < cache.lowest)
-        trace.promises_snapshots = bool(earlier)
-        return Kept(len(trace.tokens), cache.lowest, trace.promised and not start, start, earlier)
+        if self._attach_from_memory(number, trace, ids) and control.looks_on_disk:
+            trace.lookup = DiskLookup(ids, len(ids) - 1)
+        return self._report(number, trace)
+
+    def read_from_disk(
+        self,
+        restore: DiskRestore,
+        goes_on: Callable[[], bool] = lambda: True,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Replace a recalled session's KV cache by stored blocks, if this stage is asked to. See `BlockReader.read`.
+
+        Raises:
+            ProtocolError: this stage has not offered that.
+        """
+        if not (position := self._restored_position(restore)):
+            return
+        number, (trace, lookup) = restore.session, self._lookup_of(restore)
+        if lookup.is_read:
+            return
+        if self.reader is None or position > lookup.most:
+            raise ProtocolError(f"session {number} restores {position} tokens", expected="what this stage has offered")
+        lookup.is_read = True
+        self._set_aside(number, trace)
+        trace.tokens += lookup.tokens[:position]
+        self.sessions.evict_to_fit()  # makes room for these tokens
+        self.release_buffers()
+        cache = self.reader.read(lookup, position, goes_on, clock, marks_used=trace.stores_cache) or self.new_cache()
+        self._attach(number, trace, cache, min(cache.length, position))
 
     def restore(self, control: StepControl, part: Part, tokens: Array, carried: Sequence[Array] = ()) -> Any:
         """Run this stage's part of a step that resumes a session.
@@ -233,11 +264,88 @@ class PipelineStage(EngineStage):
         self._unrecorded = control, tokens, outputs
         return outputs
 
-    def _usable_length(self, kept: KeptCaches[Any] | None, tokens: list[int]) -> int:
-        """How many of `tokens` the prefix cache can provide: the same on all tensor ranks."""
+    # --- the lookup -----------------------------------------------------------------------------
+
+    def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> bool:
+        """Give a session the longest cache hit that all tensor ranks have. Returns whether they can look on disk too."""
+        kept = self.sessions.recall(tokens)
         common = self.least_of_ranks(kept.usable_length(tokens) if kept else 0)
-        # A rank that has more may be unable to go back.
-        return self.least_of_ranks(common if kept and kept.reachable(common) == common else 0)
+        can_go_back = not common or (kept is not None and kept.reachable(common) == common)
+        can_read, length = divmod(self.least_of_ranks(_CAN_READ + common if can_go_back else 0), _CAN_READ)
+        cache = kept.caches if kept and length else self.new_cache()
+        if kept and length:
+            trace.tokens, trace.log = kept.tokens, kept.log
+            trace.add_snapshots(kept.snapshots)
+            if length in kept.snapshots:
+                kept.snapshots[length].restore(cache)
+        del kept  # evictions must free its other snapshots
+        self._attach(number, trace, cache, length)
+        return bool(can_read)
+
+    def _attach(self, number: int, trace: Trace, cache: SequenceCache, length: int) -> None:
+        self.attach(number, cache, length, trace.batch)
+        trace.cut(length)
+        trace.lowest = cache.lowest
+
+    def _set_aside(self, number: int, trace: Trace) -> None:
+        """Return a recalled session's KV cache to the prefix cache. The session keeps its snapshots."""
+        control = StepControl((CacheOperation("free", trace.batch),), ended=(number,))
+        for cache in self.detach(control, self.sessions.positions(), [number] if trace.tokens else []).values():
+            self.sessions.keep_one(replace(trace, tokens=list(trace.tokens), snapshots=dict(trace.snapshots)), cache)
+        trace.tokens.clear()
+        trace.log, trace.written = None, 0
+
+    def _restored_position(self, restore: DiskRestore) -> int:
+        if len(restore.positions) != self._stage_count:
+            raise ProtocolError(
+                f"positions {restore.positions}", expected=f"one for each of {self._stage_count} stages"
+            )
+        return restore.positions[self._stage_index]
+
+    def _lookup_of(self, restore: DiskRestore) -> tuple[Trace, DiskLookup]:
+        trace = self.sessions.running(restore.session)
+        if trace is None or trace.lookup is None:
+            raise ProtocolError(f"session {restore.session} is restored", expected="one that was just recalled")
+        return trace, trace.lookup
+
+    def _collect(self, restore: DiskRestore) -> Kept:
+        """Report what a session has after reading. If some tensor rank lacks a part, all take the longest prefix that is left."""
+        self.read_from_disk(restore)
+        number, (trace, lookup) = restore.session, self._lookup_of(restore)
+        lookup.is_read = False
+        if self.least_of_ranks(len(trace.tokens)) < self._restored_position(restore):
+            self._set_aside(number, trace)
+            self._attach_from_memory(number, trace, lookup.tokens)
+        return self._report(number, trace)
+
+    def _report(self, number: int, trace: Trace) -> Kept:
+        """What a recalled session has. Its log and snapshots are promised from now on."""
+        if not self._knows_cache_sizes:
+            self._count_cache_sizes()
+        self._take_snapshot(number, trace)
+        trace.promised = trace.promises_snapshots = False
+        self.sessions.evict_to_fit()  # before `promised` is set: a log that is promised must fit
+        trace.promised = bool(trace.tokens) and trace.log is not None
+        start = trace.log.start if trace.log else 0
+        # Each rank evicts by itself, so the others may lack this one's snapshots.
+        earlier = () if self.is_rank else tuple(position for position in trace.snapshots if position < trace.lowest)
+        trace.promises_snapshots = bool(earlier)
+        stored = self._stored(trace.lookup) if trace.lookup else None
+        replays = trace.promised and not start
+        return Kept(len(trace.tokens), trace.lowest, replays, start, earlier, stored, self.token_seconds)
+
+    def _stored(self, lookup: DiskLookup) -> Stored | None:
+        """What all tensor ranks can restore from their disks."""
+        own = self.reader.positions(lookup.tokens, lookup.most) if self.reader else []
+        common: list[int] = []
+        while len(common) < MAX_STORED and (latest := self.least_of_ranks(max(own, default=0))):
+            if self.least_of_ranks(int(latest in own or not self.needs_snapshots)):
+                common.insert(0, latest)
+            own = [position for position in own if position < latest]
+        if not (common and self.reader):
+            return None
+        seconds = self.reader.expected_seconds(self._sessions.cache_bytes(common[-1]))
+        return Stored(tuple(common), not self.needs_snapshots, seconds)
 
     def _take_snapshot(self, number: int, trace: Trace) -> None:
         """Take a snapshot of a session that is alone in its batch, if it wants one at its position."""
@@ -294,10 +402,10 @@ class PipelineStage(EngineStage):
                 trace.promised = False  # the session has joined a micro-batch, so its log will not be replayed
             if not control.samples and (control.parts or trace.computed_before):
                 self.recomputed_tokens += count
-            if self._can_log and (position == 0 or (trace.log is None and self._sessions.keeps_log_ends)):
+            if self._can_log and (position == 0 or trace.log is None):
                 trace.log = ReplayLog(self.outputs, position)
             trace.tokens += ids[row][:count]
-            trace.promises_snapshots = False
+            trace.promises_snapshots, trace.lookup = False, None
             if not control.samples and len(control.rows) == 1:
                 self._take_snapshot(number, trace)
             if trace.log is not None:
@@ -341,13 +449,14 @@ class PipelineStage(EngineStage):
             if tensors or control.rows or control.recalls or control.parts:
                 raise ProtocolError("tensors in a step that runs nothing", expected="operations only")
             return None, ()
+        if control.restore:
+            raise ProtocolError("rows in a step that restores from disk", expected="operations only")
         if not tensors:
             raise ProtocolError("a step without token ids", expected="int32 [rows, length] first")
         ids, *carried = tensors
         self._check_ids(control, ids)
         arrays = self.from_tensors(tensors)
-        computes = control.parts[self._stage_index] == "compute" if control.parts else not control.recalls
-        expected = [each.shape(*ids.spec.shape) for each in self.inputs] if computes else []
+        expected = [each.shape(*ids.spec.shape) for each in self.inputs] if self.computes(control) else []
         if [array.shape for array in arrays[1:]] != expected:
             raise ProtocolError(f"carried arrays {[t.spec.shape for t in carried]}", expected=str(expected))
         return arrays[0], arrays[1:]

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import NoOrigin
 from meshinfer.planning.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
@@ -67,11 +66,6 @@ class ScheduledSession:
     def client(self) -> tuple[str, str]:
         """The program that asked, and the origin that it asked."""
         return self.channel.peer, self.record.client
-
-    @property
-    def only_completes(self) -> bool:
-        """This stage has opened it to complete a prefix cache entry."""
-        return isinstance(self.channel, NoOrigin)
 
     @property
     def rank(self) -> int:

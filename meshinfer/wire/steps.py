@@ -11,12 +11,11 @@ add nothing to the rows, but MLX stages of earlier releases cannot run without t
 **Prefix cache** (`pipeline.resume`). Stages may have KV caches that are valid for the first tokens of a new session: its
 own from before a repair, or those of an earlier session.
 
-1. A *recall* step sends all tokens of the session through the stages, and each stage adds what it has kept of them.
-2. The first stage computes from the answer what is missing on each stage. It sends steps that assign a *part* to each
+1. A *recall* step sends all tokens of the session through the stages. Each adds what it has of them, in memory and on disk.
+2. If some stages are to read from their disks, two steps follow (`DiskRestore`). Those stages then report again.
+3. The first stage computes from the reports what is missing on each stage. It sends steps that assign a *part* to each
    stage: compute, replay or skip.
-3. When all stages have reached the same position, the session joins the batch.
-
-After a repair, the first stage does the same for entries that no session needs yet (`pipeline.completing`).
+4. When all stages have reached the same position, the session joins the batch.
 """
 
 from __future__ import annotations
@@ -34,6 +33,8 @@ MAX_ROWS = 4096
 """The maximum concurrency of a placement."""
 MAX_STAGES = 256
 MAX_DRAFTS = 64
+MAX_STORED = 32
+"""Snapshots on disk that a stage reports: its latest ones."""
 MAX_STARTED = 256
 """Sessions that one step may start; the first stage starts further ones with the next steps."""
 Rows = Annotated[tuple[Annotated[int, between(0, 2**31 - 1)], ...], sized(0, MAX_ROWS)]
@@ -91,6 +92,18 @@ class SessionStart:
 
 
 @dataclass(frozen=True, slots=True)
+class Stored:
+    """What one stage could restore of a session from its node's disk."""
+
+    positions: Annotated[tuple[Position, ...], sized(1, MAX_STORED)]
+    """Ascending, and before the session's last token."""
+    is_truncatable: bool
+    """It can also restore every earlier position."""
+    seconds: Annotated[float, finite(0)]
+    """Expected time to restore the last position."""
+
+
+@dataclass(frozen=True, slots=True)
 class Kept:
     """What one stage has kept for the tokens of a session."""
 
@@ -105,6 +118,28 @@ class Kept:
     """If not 0, it has only its outputs from this position on."""
     snapshots: SnapshotPositions = ()
     """Positions below `lowest` from which it can also compute."""
+    stored: Stored | None = None
+    token_seconds: Annotated[float, finite(0)] = 0.0
+    """Time in which the stage prefills a token; 0: unknown."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiskRestore:
+    """Stages replace what they have of a recalled session by blocks from their disks.
+
+    It is sent in two steps without rows. A stage passes the first on before it reads, so that all read at the same time. The
+    second collects the results.
+    """
+
+    session: SessionNumber
+    positions: Annotated[tuple[Position, ...], sized(1, MAX_STAGES)]
+    """For each stage; 0: it reads nothing."""
+    most_seconds: Annotated[float, finite(0)]
+    """A stage stops reading after this time."""
+    collects: bool = False
+    """This is the second step."""
+    reports: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
+    """What the earlier stages have now. Only those that have read add a report."""
 
 
 Part = Literal["compute", "replay", "skip"]
@@ -143,11 +178,14 @@ class StepControl:
     """In a step that completes the KV cache of one session: the part of each stage. Only a stage that computes receives
     activations. Empty: a normal step, in which all stages compute."""
     asks_for_kept: bool = False
-    """The last stage answers with the tokens of its prefix cache. The frame contains nothing else."""
+    """Only first stages of earlier releases set it, in their first step. That step gets an empty answer."""
     feeds_head: bool = False
     """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.mtp`)."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
     """Number of draft tokens that the head is to propose for that session's next step."""
+    looks_on_disk: bool = False
+    """In a recall step: stages also report `Kept.stored`. A stage of an earlier release drops both fields."""
+    restore: DiskRestore | None = None
 
     @property
     def has_draft_tokens(self) -> bool:
@@ -177,11 +215,9 @@ class StepAnswer:
     """In the order of the step's rows; empty if the step did not sample. After a speculative step: the accepted draft tokens
     and one more."""
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
-    """After a recall step: what each stage has kept."""
+    """After a recall step: what each stage has kept. After a `DiskRestore`: its reports."""
     kept_sequences: Annotated[tuple[Annotated[tuple[TokenId, ...], sized(0, 2**22)], ...], sized(0, MAX_ROWS)] = ()
-    """If the step asked for them: the sequences in the last stage's prefix cache, the latest first."""
-    kept_snapshots: Annotated[tuple[SnapshotPositions, ...], sized(0, MAX_ROWS)] = ()
-    """The snapshots of each of them."""
+    """Only last stages of earlier releases send them, for `asks_for_kept`."""
     draft_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)] = ()
     """What the MTP head expects after `tokens`."""
     draft_seconds: Annotated[float, finite(0)] = 0.0

@@ -17,7 +17,6 @@ from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import Stepper, as_tensors
 from meshinfer.engine.mlx.structure import Structure
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import answer_with_kept
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduler import FirstStage, max_step_tokens
@@ -159,13 +158,6 @@ class FragilePipeline:
                 stepper.clear()
         self.load = replace(self.load, epoch=self.load.epoch + 1)
 
-    def complete_kept(self) -> None:
-        """Complete kept caches, as after a repair."""
-        self._link(Origin([]))
-        self.head.complete_kept()
-        while self.head.has_work:
-            self.head.turn()
-
     def _epoch(self, origin: Origin) -> int | None:
         """Run until all sessions have ended (None) or a seat is lost (its index)."""
         self._link(origin)
@@ -204,8 +196,6 @@ class FragilePipeline:
             control, outputs = stepper.step(control, tokens, carried)
         given: Any = [] if tokens is None else tokens.tolist()
         answer = self.tail.finish_step(control, given, outputs)
-        if control.asks_for_kept:
-            answer = answer_with_kept(answer, self.stages[-1].sessions)
         if loss is not None:
             raise PipelineBroken("samples", loss.victim, "lost")
         self.head.answered(step, decode(StepAnswer, encode(answer), 1 << 20))

@@ -10,12 +10,9 @@ import pytest
 
 from meshinfer.pipeline.batching import MOST_PADDING_TOKENS, MicroBatches
 from meshinfer.pipeline.channel import Channel
-from meshinfer.pipeline.completing import reported
 from meshinfer.pipeline.scheduler import max_step_tokens
-from meshinfer.wire.codec import encode
-from meshinfer.wire.frames import MAX_CONTROL_BYTES, FrameKind
 from meshinfer.wire.records import OpenSession
-from meshinfer.wire.steps import StepAnswer, StepControl
+from meshinfer.wire.steps import StepControl
 from tests.pipeline.resume_kit import FragilePipeline, Loss, Origin, wanted
 from tests.pipeline.test_micro_batches import StaggeredPipeline
 from tests.pipeline.test_prefix_cache import GREEDY, PENALISED, prompt
@@ -115,13 +112,6 @@ def test_a_smaller_pool_truncates_the_prefix_cache():
     pipeline.run([wanted(1, prompt(100), 1, GREEDY)])
     resize(pipeline, 16)
     assert [stage.sessions.usable_length(prompt(100)) for stage in pipeline.stages] == [64] * 3
-
-
-def test_the_last_stage_reports_only_kept_sequences_that_fit_into_a_frame():
-    long, short = (2**31 - 1,) * 150_000, (1, 2, 3)
-    answer = StepAnswer(kept_sequences=reported([long, long, short]))
-    assert answer.kept_sequences == (long, short)
-    assert len(encode(answer)) <= MAX_CONTROL_BYTES[FrameKind.ANSWER]
 
 
 # --- cancelled prompts ----------------------------------------------------------------------------

@@ -6,18 +6,16 @@ import math
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from mlx_lm.utils import load_tokenizer
 
 from meshinfer.engine.mlx.loader import load_seat
-from meshinfer.pipeline import completing
-from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.wire.records import OpenSession, Sampling
 from tests.engine.mlx.tiny_models import VOCABULARY
-from tests.pipeline.resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, Origin, wanted
+from tests.pipeline.resume_kit import CONCURRENCY, CONTEXT, FragilePipeline, Loss, wanted
 
 GREEDY = Sampling(seed=0, temperature=0)
 PENALISED = Sampling(seed=7, temperature=0.9, repetition_penalty=1.2, frequency_penalty=0.4)
@@ -114,45 +112,6 @@ def test_next_turn_after_a_loss(victim: int):
         turns = [*turns, *answer, number]
     assert pipeline.load.epoch == 2
     assert cached_tokens(pipeline) == [len(turns) - 11]
-
-
-@pytest.mark.parametrize("victim", [0, 1, 2], ids=["first", "middle", "last"])
-@pytest.mark.parametrize("name", ["llama", "rwkv7", "falcon_h1"])
-def test_kept_caches_are_completed_after_a_loss(name: str, victim: int, monkeypatch: pytest.MonkeyPatch):
-    """The replaced stage has read the conversations before anybody continues them."""
-    monkeypatch.setattr(completing, "HOLD_SECONDS", 0.0)
-    pipeline = FragilePipeline(name)
-    first = prompt(50)
-    turn = [*first, *ask(pipeline, first), 1]
-    pipeline.repair(victim)
-    pipeline.complete_kept()
-    pipeline.assert_free()
-    assert ask(pipeline, turn, 2) == ask(FragilePipeline(name), turn)
-    assert cached_tokens(pipeline) == [57]
-    steps = len(pipeline.log)
-    pipeline.complete_kept()  # all are complete: each is only asked for
-    assert all(control.recalls or not control.rows for control in pipeline.log[steps:])
-
-
-def test_a_client_goes_before_the_completion_of_kept_caches(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(completing, "HOLD_SECONDS", 0.0)
-    pipeline = FragilePipeline("llama")
-    long = prompt(100)
-    ask(pipeline, long)
-    pipeline.repair(1)
-    pipeline._link(origin := Origin([record := wanted(2, [5, 6, 7], 4, GREEDY)]))
-    pipeline.head.complete_kept()
-    for _ in range(3):
-        pipeline.head.turn()
-    assert pipeline.head.running == 0
-    steps = len(pipeline.log)
-    pipeline.head.open(replace(record, epoch=2), cast("Channel", origin))
-    while not origin.ended:
-        pipeline.head.turn()
-    assert not any(control.parts for control in pipeline.log[steps:])
-    while pipeline.head.has_work:
-        pipeline.head.turn()
-    assert [stage.sessions.usable_length(long) for stage in pipeline.stages] == [100, 100, 100]
 
 
 class RealPipeline(FragilePipeline):

@@ -14,16 +14,17 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.interface import Activations
 from meshinfer.engine.mlx import stepping
 from meshinfer.engine.mlx.cache_entry import Entry
 from meshinfer.pipeline.channel import Channel as PipelineChannel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace
-from meshinfer.pipeline.replay_log import ReplayLog
+from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.resume import plan_resuming
 from meshinfer.pipeline.scheduler import FirstStage
 from meshinfer.pipeline.waiting_sessions import MAX_WAITING, MAX_WAITING_RESUMED
-from meshinfer.wire.frames import Frame
+from meshinfer.wire.frames import Frame, Tensor, TensorSpec
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, RunnerRecord, Sampling, SessionFailed
 from meshinfer.wire.steps import Kept, SessionStart, StepControl
 from tests import slow_except
@@ -196,38 +197,51 @@ def test_promised_logs_are_kept_when_memory_is_full(lengths: Sequence[int], coun
     pipeline.assert_free()
 
 
-def test_longest_logs_are_dropped_first_except_promised_ones():
+def log_of(tokens: int) -> ReplayLog:
+    """With four bytes for each token."""
+    arrays = [Activations(("batch", "length"))]
+    log, outputs = ReplayLog(arrays), Tensor(TensorSpec("int32", (1, tokens)), memoryview(bytes(4 * tokens)))
+    log.append(StepTensors(arrays, [outputs], tokens), 0, tokens)
+    return log
+
+
+def test_longest_logs_lose_their_beginnings_first_except_promised_ones():
     keeper = SessionTable(4, 9)
     keeper.begin([SessionStart(n, SessionId(f"{n:032x}"), "origin", 9, 0, 1, (), GREEDY) for n in (1, 2, 3)])
     traces = [trace for n in (1, 2, 3) if (trace := keeper.running(n))]
     for trace, length in zip(traces, (9, 4, 6), strict=True):
-        trace.tokens, trace.log, trace.batch = [1] * length, ReplayLog(()), 1
-        trace.log._data = [bytearray(10 * length)]
+        trace.tokens, trace.log, trace.batch = [1] * length, log_of(length), 1
     traces[0].promised = True
 
-    def logged(token_bytes: int) -> list[bool]:
+    def starts(token_bytes: int) -> list[int]:
         keeper.token_bytes = token_bytes
         keeper.evict_to_fit()  # 9 of 36 tokens are left: in a micro-batch, all are as long as the longest
-        return [trace.log is not None for trace in traces]
+        return [trace.log.start for trace in traces if trace.log]
 
-    assert logged(22) == [True, True, True]  # 190 of 198 bytes
-    assert logged(15) == [True, True, False]  # 130 of 135
-    assert logged(1) == [True, False, False]
+    assert starts(9) == [0, 0, 0]  # 76 of 81 bytes
+    assert starts(7) == [0, 0, 4]  # 60 of 63
+    assert starts(0) == [0, 4, 6]
     traces[0].promised = False
-    assert logged(1) == [False, False, False]
+    assert starts(0) == [9, 4, 6]
+
+
+def test_only_interrupted_sessions_keep_their_logs():
+    keeper = SessionTable(2, 10)
+    for number in (1, 2):
+        trace = Trace(SessionId(f"{number:032x}"), tokens=[number] * 8, log=log_of(8))
+        keeper.keep_one(trace, Entry([], []), is_interrupted=number == 2)
+    assert [entry.log is not None for entry in keeper.entries] == [False, True]
 
 
 def test_dropped_sessions_free_their_logs_once():
     """Regression test: logs of dropped sessions counted twice, so that too many others stayed."""
     keeper = SessionTable(1, 10)
-    keeper.token_bytes = 5
-    for number, size in enumerate((90, 80), 1):
-        log = ReplayLog(())
-        log._data = [bytearray(size)]
-        trace = Trace(SessionId(f"{number:032x}"), tokens=[number] * 8, log=log)
+    keeper.token_bytes = 2
+    for number in (1, 2):
+        trace = Trace(SessionId(f"{number:032x}"), tokens=[number] * 8, log=log_of(8))
         keeper.keep_one(trace, Entry([], []), is_interrupted=True)
     keeper.evict_to_fit()
-    assert (keeper.kept, keeper.size_bytes) == (1, 0)
+    assert (keeper.kept, keeper.size_bytes) == (1, 20)
 
 
 def listener(heard: list[RunnerRecord]) -> PipelineChannel:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from meshinfer.pipeline import completing
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.wire.records import PromptOutline, Sampling
 from tests.engine.mlx.tiny_models import VOCABULARY
@@ -66,25 +65,6 @@ def slow(*values: object, **options: Any) -> Any:
 def test_branches_of_a_chat_hit_the_prefix_cache(name: str, is_whole: bool):
     pipeline = FragilePipeline(name, is_whole=is_whole)
     assert ask(pipeline, FIRST) == (uncached(name)[FIRST], 0)
-    assert_branches_hit(pipeline)
-
-
-FAILOVERS = [
-    (name, victim) if victim == index % 3 else slow(name, victim)
-    for index, name in enumerate(FAMILIES)
-    for victim in range(3)
-]
-
-
-@pytest.mark.parametrize(("name", "victim"), FAILOVERS)
-def test_a_replaced_stage_regains_the_snapshots_of_ended_sessions(
-    name: str, victim: int, monkeypatch: pytest.MonkeyPatch
-):
-    monkeypatch.setattr(completing, "HOLD_SECONDS", 0.0)
-    pipeline = FragilePipeline(name)
-    ask(pipeline, FIRST)
-    pipeline.repair(victim)
-    pipeline.complete_kept()
     assert_branches_hit(pipeline)
 
 

@@ -99,6 +99,7 @@ class TimedPipeline:
             is_truncatable=True,
             needs_snapshots=False,
             draft=None,
+            reader=None,
             token_array=list,
         )
         self._first_stage = first_stage.FirstStage(load, stepper, self._run_step, self._wait)
