@@ -6,7 +6,7 @@
 
 A running session has a *trace*: the tokens whose keys and values are in its caches, and the stage's outputs for them
 (a *replay log*), which a replaced later stage may need. Afterwards its caches are kept, and are found by the tokens alone. The log
-is kept only if the pipeline broke.
+is kept only if the pipeline broke, or if the session ended while it was resumed.
 So a reopened session, the next turn of its chat and another prompt with the same beginning are all served in one way: the
 caches are valid up to the first token that differs. Caches that cannot be truncated are valid up to their latest snapshot
 before that token (`pipeline.snapshots`). Snapshots never change, so sessions and entries share them.
@@ -287,7 +287,8 @@ class SessionTable(Generic[_Cache]):
         """Keep the caches of a session that does not run any more. Its trace must not be used afterwards."""
         if trace.is_cleared and not is_interrupted:
             return
-        kept = KeptCaches(trace.tokens, caches, trace.log if is_interrupted else None, is_interrupted, trace.snapshots)
+        log = trace.log if is_interrupted or trace.promised else None  # later stages may be behind
+        kept = KeptCaches(trace.tokens, caches, log, is_interrupted, trace.snapshots)
         for other in () if is_interrupted else self._kept:
             if other.usable_length(kept.tokens) == len(kept.tokens):  # the new ones would add nothing
                 other.absorb(kept)
