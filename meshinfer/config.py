@@ -157,6 +157,8 @@ class Settings:
     spare_runner: bool = True
     """Keep one idle runner process while there is memory for it (`runner_overhead_bytes`). A seat then loads 1 s sooner,
     which is most of the pause when a repair has to load layers elsewhere."""
+    standby: bool = field(default=True, kw_only=True)
+    """Keep the layers that this node would take over from another loaded, while their memory is idle and it is not on battery."""
     load_stall_seconds: float = 60.0
     """A runner that makes no progress loading for this long is ended."""
     request_queue_limit: int = 64

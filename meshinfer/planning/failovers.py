@@ -15,11 +15,11 @@ from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.downloads import fetches
 from meshinfer.planning.losses import PlacedModel
 from meshinfer.planning.measured import UNMEASURED_DISK
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, with_room_for
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.plan import Failover, NodeLoss, PauseTerms, SeatBackup
 from meshinfer.planning.planner import plan
-from meshinfer.planning.repair import repairs
+from meshinfer.planning.repair import repairs, with_warm_seats
 from meshinfer.planning.replicas import backup_node, backup_report, uses_blocks
 from meshinfer.planning.restore import prefill_seconds, transfer_seconds
 from meshinfer.planning.stored_layers import stores_seat
@@ -88,16 +88,12 @@ def _context_tokens(placement: Placement, topology: Topology) -> int:
 
 def _without(placed: PlacedModel, lost: NodeId, topology: Topology, chunk_tokens: int) -> Topology:
     """What a repair would see. The nodes of a machine's further GPUs are lost with their main node."""
-    placement, instance_id = placed.placement, placed.instance_id or ""
-    cards = {
-        card.node_id: card.with_freed(instance_id)
+    cards = (
+        card.with_freed(placed.instance_id or "")
         for card in topology.nodes
         if lost not in {card.node_id, card.main_node_id} and not card.takes_nothing
-    }
-    for index, seat in enumerate(placement.seats):
-        if node := cards.get(seat.node_id):
-            cards[seat.node_id] = with_room_for(node, seat_memory(placed.card, placement, index, node, chunk_tokens))
-    return Topology.of(cards.values(), topology.links)
+    )
+    return with_warm_seats(placed.placement, (), Topology.of(cards, topology.links), placed.card, chunk_tokens)
 
 
 def _repair(placed: PlacedModel, left: Topology, backups: Iterable[SeatBackup], chunk_tokens: int) -> Placement | None:

@@ -31,7 +31,7 @@ from itertools import islice, pairwise, product
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cut_points import boundaries
 from meshinfer.planning.engines import cut_points, engines_on, on_engines
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_room_for
 from meshinfer.planning.model_card import ModelCard, draft_of
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
@@ -112,6 +112,17 @@ def repairs(
         return (verdict,) if verdict else ()
     found.sort(key=lambda scored: scored[0])
     return tuple(plan for _, plan in found)
+
+
+def with_warm_seats(
+    old: Placement, lost: Collection[int], topology: Topology, card: ModelCard, chunk_tokens: int
+) -> Topology:
+    """`topology` with room for the seats that stay. They keep their memory, even if their nodes offer less by now."""
+    cards = dict(topology.by_id)
+    for index, seat in enumerate(old.seats):
+        if index not in lost and (node := cards.get(seat.node_id)):
+            cards[seat.node_id] = with_room_for(node, seat_memory(card, old, index, node, chunk_tokens))
+    return Topology.of(cards.values(), topology.links)
 
 
 def taken_over(

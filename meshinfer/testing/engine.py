@@ -165,15 +165,18 @@ class FakeFabric:
 
     @property
     def runners(self) -> list[FakeRunner]:
-        """All live runners with a seat."""
+        """All live runners with a seat. A standby has none."""
         return [runner for runner in self._listeners.values() if runner.is_seated and not runner.dead]
 
     def runners_of(self, node_id: NodeId) -> list[FakeRunner]:
-        """The node's live runners with a seat, without spare ones."""
+        """The node's live runners with a seat, without spare ones and standbys."""
         return [runner for runner in self.processes_of(node_id) if runner.is_seated]
 
+    def standbys_of(self, node_id: NodeId) -> list[FakeRunner]:
+        return [runner for runner in self.processes_of(node_id) if runner.is_standby]
+
     def processes_of(self, node_id: NodeId) -> list[FakeRunner]:
-        """The node's live runners, including spare ones."""
+        """The node's live runners, including spare ones and standbys."""
         return [runner for runner in self._listeners.values() if runner.node_id == node_id and not runner.dead]
 
     def kill(self, node_id: NodeId) -> None:
@@ -212,7 +215,7 @@ class FakeRunner:
         self.channels: dict[FakeChannel, VirtualChannel] = {}
         """Both ends of the channels from origins."""
         self.network = fabric.network
-        self.is_seated = False
+        self.is_seated = self.is_standby = False
         self._fabric = fabric
         self._seat: LoadSeat | None = None
         """The latest one that the agent has sent. The engine thread may still be in an earlier epoch."""
@@ -302,7 +305,8 @@ class FakeRunner:
             case FilesStored() | PrepareEngine():
                 pass  # its layers need neither files nor a library
             case LoadSeat() | DialChannel() | Rebind():
-                self.is_seated = True
+                self.is_standby = isinstance(message, LoadSeat) and message.is_standby
+                self.is_seated = not self.is_standby
                 if isinstance(message, Rebind):
                     self.expected.clear()
                 self._inbox_send.send_nowait(message)

@@ -65,10 +65,12 @@ class LoadSeat:
     """Memory that the planner has counted for the KV pool and a prefill together. 0: not known."""
     cache_path: Annotated[str, sized(0, 4096)] = ""
     """The directory of the node's prefix cache on disk. Empty: it has none."""
+    is_standby: bool = False
+    """No channels will be opened before a `Rebind`. The runner warms up meanwhile."""
 
     def rebound(self, rebind: Rebind) -> LoadSeat:
         """The seat that the same layers serve in the next epoch."""
-        return replace(self, **{each.name: getattr(rebind, each.name) for each in fields(rebind)})
+        return replace(self, is_standby=False, **{each.name: getattr(rebind, each.name) for each in fields(rebind)})
 
 
 @dataclass(frozen=True, slots=True)

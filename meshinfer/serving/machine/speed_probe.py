@@ -462,7 +462,8 @@ async def _wanted(
 
 
 def _is_at_work(this_node: ThisNode, seats: SeatService) -> bool:
-    return bool(this_node.own_card().memory_promised_bytes or seats.runners.pids()) or available_bytes() < PROBE_BYTES
+    has_runners = this_node.own_card().memory_promised_bytes or seats.runners.pids() or seats.loads_standby
+    return bool(has_runners) or available_bytes() < PROBE_BYTES
 
 
 def _is_gpu_needed(this_node: ThisNode, seats: SeatService, gpu: Device) -> bool:

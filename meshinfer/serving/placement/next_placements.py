@@ -15,11 +15,10 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.planning.memory import with_room_for
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import plan, seat_memory, validate_placement
-from meshinfer.planning.repair import broken_hops, repairs, uses_any
+from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.repair import broken_hops, repairs, uses_any, with_warm_seats
 from meshinfer.planning.stored_layers import has_files
 from meshinfer.planning.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
@@ -86,7 +85,9 @@ class NextPlacements:
             if ask.placement is None:
                 if old is not None:
                     plans = [*await self._repairs(card, instance_id, old.placement, old.reports, among), *plans]
-                for ahead in loaded_ahead(instance_id, among) if old is None else ():
+                for ahead in (
+                    (*_backed_up(instance_id, among), *loaded_ahead(instance_id, among)) if old is None else ()
+                ):
                     if satisfies(ahead, ask):
                         no_reports = (None,) * len(ahead.seats)
                         plans = [*await self._repairs(card, instance_id, ahead, no_reports, among), *plans]
@@ -120,11 +121,7 @@ class NextPlacements:
     ) -> Sequence[Plan]:
         """See `planning.repair.repairs`. A seat that stays keeps its memory, even if its node offers less by now."""
         chunk = self._this_node.settings.prefill_chunk_tokens
-        cards = dict(among.by_id)
-        for index, seat in enumerate(placement.seats):
-            if index not in lost and (node := cards.get(seat.node_id)):
-                cards[seat.node_id] = with_room_for(node, seat_memory(card, placement, index, node, chunk))
-        among = Topology.of(cards.values(), among.links)
+        among = with_warm_seats(placement, lost, among, card, chunk)
         return await self._this_node.in_thread(
             partial(repairs, placement, lost, among, card, prefill_chunk_tokens=chunk)
         )
@@ -209,6 +206,13 @@ def loaded_ahead(instance_id: InstanceId, among: Topology) -> Iterator[Placement
         ids = {seat.placement_id for seat in card.seats if (seat.instance_id, seat.epoch) == (instance_id, AHEAD)}
         found |= {each.placement_id: each for each in card.placements if each.placement_id in ids and each.is_whole}
     return (found[key] for key in sorted(found))
+
+
+def _backed_up(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:
+    """Placements on a single node that is lost, as its backups remember them."""
+    reports = (each for card in among.nodes for each in card.backups or () if each.instance_id == instance_id)
+    found = {each.placement.placement_id: each.placement for each in reports if each.placement}
+    return (each for _, each in sorted(found.items()) if each.is_whole and among.by_id.keys().isdisjoint(each.node_ids))
 
 
 def satisfies(placement: Placement, ask: Place) -> bool:

@@ -16,6 +16,9 @@ from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
 
+STANDBY = -1
+"""The epoch in the key of a standby. It is below all others, so the commit of any epoch can take the runner over."""
+
 
 @dataclass(frozen=True, slots=True)
 class SeatKey:
@@ -26,7 +29,8 @@ class SeatKey:
     seat_index: int
 
     def __str__(self) -> str:
-        return f"{self.seat_index} of instance {self.instance_id} epoch {self.epoch}"
+        epoch = "(standby)" if self.epoch == STANDBY else f"epoch {self.epoch}"
+        return f"{self.seat_index} of instance {self.instance_id} {epoch}"
 
 
 @dataclass(slots=True)
@@ -59,7 +63,7 @@ class HeldSeat:
     error: str = ""
     error_code: str = ""
     warm_bytes: int = 0
-    """Memory that the runner of a cut or superseded seat still uses, or will use once it has loaded. It is not
+    """Memory that the runner of a cut or superseded seat or of a standby uses, or will use once it has loaded. It is not
     promised: another seat may take it."""
     is_superseded: bool = False
     """The seat is ready but superseded: another placement of its instance has won, and it only finishes its
@@ -81,6 +85,16 @@ class HeldSeat:
     pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
     """What it needs in the node's further pools (`topology.devices`). That is promised or warm whenever the main pool's part is."""
     cached_tokens: int = 0
+
+    @classmethod
+    def standby(cls, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> HeldSeat:
+        """Once loaded, it stays `linking`. Any deletion of its instance ends it."""
+        further = {pool: size for pool, size in needs.items() if size and pool != MAIN_POOL}
+        return cls(key, placement, 0, 0, "loading", 0.0, now, warm_bytes=needs[MAIN_POOL], pool_bytes=further)
+
+    @property
+    def is_standby(self) -> bool:
+        return self.key.epoch == STANDBY
 
     def promised_in(self, pool: str) -> int:
         return self._part(self.promised_bytes, pool)
@@ -116,7 +130,7 @@ class HeldSeat:
         A loaded seat only waits while others are loading: those have deadlines of their own.
         """
         loads = self.runs and not self.loaded
-        return loads or (self.state == "linking" and not self.others_load)
+        return loads or (self.state == "linking" and not self.others_load and not self.is_standby)
 
     @property
     def is_warm(self) -> bool:

@@ -30,7 +30,8 @@ it still has sessions, its seats continue with them until they end or the memory
 (docs/planning.md).
 
 A seat can be loaded ahead of its epoch, as epoch 0 (`AHEAD`), while the present epoch continues without it. The commit
-of the next epoch then finds its layers in memory. If no commit uses it, the seat ends after 30 s.
+of the next epoch then finds its layers in memory. If no commit uses it, the seat ends after 30 s. A standby
+(`serving.seats.backups`) waits for such a commit without a deadline and without a promise, and is not reported as a seat.
 
 `serving.seats.runner_progress` detects whether a seat's runner still makes progress.
 """
@@ -39,7 +40,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
 
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import InstanceId, NodeId
@@ -49,6 +49,7 @@ from meshinfer.serving.seats.epochs import DeletedMeanwhile, EpochBook, StaleEpo
 from meshinfer.serving.seats.held_seat import HeldSeat, SeatKey
 from meshinfer.serving.seats.instance_changes import SeatInView, decide
 from meshinfer.serving.seats.runner_progress import RunnerProgress, is_late
+from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
@@ -65,38 +66,6 @@ from meshinfer.wire.runner_control import (
     RunnerFailed,
     RunnerMessage,
 )
-
-
-@dataclass(frozen=True, slots=True)
-class StartRunner:
-    """Start a runner process for this seat and have it load its layers."""
-
-    key: SeatKey
-    placement: Placement
-
-
-@dataclass(frozen=True, slots=True)
-class RebindRunner:
-    """The runner of seat `old` becomes the runner of seat `key` in the next epoch, and keeps its layers."""
-
-    old: SeatKey
-    key: SeatKey
-    placement: Placement
-
-
-@dataclass(frozen=True, slots=True)
-class EndRunner:
-    """End the runner process of this seat, which frees its memory."""
-
-    key: SeatKey
-    reason: str
-    at_once: bool = False
-    """Kill it without asking it to stop: it does not react, and waiting would only delay the repair."""
-
-
-SeatEffect = StartRunner | RebindRunner | EndRunner
-"""An action on a runner process, which `serving.seats.runners` performs."""
-
 
 FAILED_LINGER_SECONDS = 5.0
 """How long a failed seat is announced: longer than a quiet node waits before it repeats its card (4 s in a small mesh),
@@ -183,6 +152,8 @@ class SeatLedger:
         if held is not None and held.placement.placement_id == placement.placement_id and held.state != "failed":
             if held.state == "leased":
                 held.lapses_at, held.planner = now + self._lease_seconds, planner
+            elif key.epoch == AHEAD:
+                held.lapses_at = now + AHEAD_SECONDS
             return self._lease_seconds
         further = {pool: size for pool, size in (pools or {}).items() if size and pool != MAIN_POOL}
         new = HeldSeat(key, placement, begun_epoch, need_bytes, "leased", 0.0, now, planner=planner, pool_bytes=further)
@@ -264,16 +235,14 @@ class SeatLedger:
             if seat.state != "leased":
                 continue
             seat.last_progress_at = now
+            if seat.key.epoch == AHEAD:
+                seat.lapses_at = now + AHEAD_SECONDS
             warm = next(
                 (old for old in older if old.holds_what(seat.key, seat.placement) and not self._is_overdue(old, now)),
                 None,
             )
             if warm is None:
-                extra_seconds = max(self._compile_seconds, seat.extra_seconds)
-                seat.state, seat.watch = "loading", RunnerProgress(compile_seconds=extra_seconds)
-                if seat.key.epoch == AHEAD:
-                    seat.lapses_at = now + AHEAD_SECONDS
-                started.append(StartRunner(seat.key, seat.placement))
+                started.append(self._start(seat))
             else:
                 older.remove(warm)
                 del self._seats[warm.key]
@@ -287,9 +256,17 @@ class SeatLedger:
         stopped = [
             effect
             for old in older
+            if not old.is_standby
             for effect in self._drop(old, f"epoch {ref.epoch} took its place", at_once=self._is_overdue(old, now))
         ]
+        in_the_way = [key for key, standby in self.standbys().items() if started and not standby.loaded]
+        stopped += [effect for key in in_the_way for effect in self.end_standby(key, "a seat has to load")]
         return [*stopped, *self._free_warm_layers(), *rebound, *started]
+
+    def _start(self, seat: HeldSeat) -> StartRunner:
+        extra_seconds = max(self._compile_seconds, seat.extra_seconds)
+        seat.state, seat.watch = "loading", RunnerProgress(compile_seconds=extra_seconds)
+        return StartRunner(seat.key, seat.placement)
 
     def release(self, ref: SeatRef, now: float) -> tuple[int, list[SeatEffect]]:
         """Free the seats held under `ref` and return the bytes that can be promised again.
@@ -315,7 +292,7 @@ class SeatLedger:
             if seat.key.instance_id == instance_id and seat.begun_epoch <= void:
                 # This may be a repair that has reached a higher epoch. A repair of that one is void as well.
                 void = self._epochs.delete(instance_id, seat.key.epoch, now, deletion.is_automatic)
-                freed += seat.promised_bytes + seat.warm_bytes
+                freed += 0 if seat.is_standby else seat.promised_bytes + seat.warm_bytes
                 effects += self._drop(seat, "deleted")
         return freed, effects
 
@@ -333,6 +310,29 @@ class SeatLedger:
     def next_epoch(self, instance_id: InstanceId) -> int:
         """The lowest epoch for which this node would still grant a new lease."""
         return self._epochs.next(instance_id)
+
+    # --- standbys -------------------------------------------------------------------------------
+
+    def stand_by(self, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> list[SeatEffect]:
+        """Load a standby, if no runner and no lease has the memory that it `needs` in each pool."""
+        fits = all(size <= self._free_bytes(pool) - self.warm_bytes(pool) for pool, size in needs.items())
+        if not fits or key in self.standbys():
+            return []
+        standby = self._seats[key] = HeldSeat.standby(key, placement, needs, now)
+        return [self._start(standby)]
+
+    def end_standby(self, key: SeatKey, reason: str) -> list[SeatEffect]:
+        """End a standby, unless a lease counts on its layers."""
+        standby = self.standbys().get(key)
+        return self._drop(standby, reason, at_once=True) if standby and not self._is_awaited(standby) else []
+
+    def free_standbys(self) -> list[SeatEffect]:
+        """End standbys until all that is held fits. While there are leases, their commit decides: it may rebind runners."""
+        has_leases = any(seat.state == "leased" for seat in self._seats.values())
+        return [] if has_leases else self._free_warm_layers(only_standbys=True)
+
+    def standbys(self) -> dict[SeatKey, HeldSeat]:
+        return {key: seat for key, seat in self._seats.items() if seat.is_standby and seat.runs}
 
     # --- messages and checks of runners ---------------------------------------------------------
 
@@ -439,7 +439,7 @@ class SeatLedger:
                 del self._seats[seat.key]
         for seat in list(self._seats.values()):
             instance = by_id.get(seat.key.instance_id)
-            if not seat.runs or instance is None or instance.epoch < seat.key.epoch:
+            if not seat.runs or seat.is_standby or instance is None or instance.epoch < seat.key.epoch:
                 continue
             others_load = instance.epoch == seat.key.epoch and instance.others_load(seat.key.seat_index)
             if seat.others_load and not others_load and seat.state == "linking":
@@ -514,8 +514,18 @@ class SeatLedger:
 
     @property
     def held_bytes(self) -> int:
-        """Promised memory, plus that of cut and superseded seats."""
+        """Promised memory, plus that of cut and superseded seats and of standbys."""
         return sum(seat.promised_bytes + seat.warm_bytes for seat in self._seats.values())
+
+    def warm_bytes(self, pool: str) -> int:
+        """Memory of a pool that runners hold without a promise."""
+        return sum(seat.warm_in(pool) for seat in self._seats.values())
+
+    @property
+    def is_calm(self) -> bool:
+        """Whether all seats are ready, and all standbys loaded."""
+        seats = self._seats.values()
+        return all(seat.loaded or not seat.runs if seat.is_standby else seat.state == "ready" for seat in seats)
 
     def idle_seconds(self, instance_id: InstanceId, now: float) -> float | None:
         """For how long the instance's seats here have been idle. None if they are busy, or about to be."""
@@ -528,11 +538,11 @@ class SeatLedger:
     def reports(self) -> tuple[SeatReport, ...]:
         """One per seat, sorted, for this node's card."""
         order = sorted(self._seats, key=lambda key: (key.instance_id, key.epoch, key.seat_index))
-        return tuple(self._seats[key].report for key in order)
+        return tuple(self._seats[key].report for key in order if not self._seats[key].is_standby)
 
     def placements(self) -> tuple[Placement, ...]:
         """The placements that the reports refer to, without duplicates."""
-        found = {seat.placement.placement_id: seat.placement for seat in self._seats.values()}
+        found = {seat.placement.placement_id: seat.placement for seat in self._seats.values() if not seat.is_standby}
         return tuple(found[placement_id] for placement_id in sorted(found))
 
     def running(self) -> frozenset[SeatKey]:
@@ -573,12 +583,14 @@ class SeatLedger:
         if seat.promised_bytes:
             seat.warm_bytes, seat.promised_bytes = seat.promised_bytes, 0
 
-    def _free_warm_layers(self) -> list[SeatEffect]:
-        """Drop cut and superseded seats until the promises fit: those cut first go first, those with sessions last."""
+    def _free_warm_layers(self, *, only_standbys: bool = False) -> list[SeatEffect]:
+        """Drop runners without a promise until the promises fit: standbys, seats in the order of their cut, superseded seats."""
         effects: list[SeatEffect] = []
-        for seat in sorted(self._seats.values(), key=lambda s: (s.is_superseded, s.lapses_at, s.key.instance_id)):
-            if (seat.state == "cut" or seat.is_superseded) and any(map(self._is_overfull, seat.pools)):
-                effects += self._drop(seat, "its memory is needed")
+        seats = self._seats.values()
+        for seat in sorted(seats, key=lambda s: (not s.is_standby, s.is_superseded, s.lapses_at, s.key.instance_id)):
+            is_warm = not only_standbys and (seat.state == "cut" or seat.is_superseded)
+            if (seat.is_standby or is_warm) and any(map(self._is_overfull, seat.pools)):
+                effects += self._drop(seat, "its memory is needed", at_once=seat.is_standby)
         return effects
 
     def _is_overfull(self, pool: str) -> bool:

@@ -28,21 +28,16 @@ from meshinfer.planning.memory import activation_bytes, fuses_attention, seat_me
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.reachability import report_unanswered_dial
 from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.seats.held_runner import HeldRunner
-from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.ledger import (
-    EndRunner,
-    RebindRunner,
-    SeatEffect,
-    SeatLedger,
-    StartRunner,
-    is_of_another_epoch,
-)
+from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
+from meshinfer.serving.seats.ledger import SeatLedger, is_of_another_epoch
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.serving.seats.runner_process import Runner
 from meshinfer.serving.seats.runner_progress import LOOK_SECONDS, offload_seconds
+from meshinfer.serving.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.serving.seats.spare_runner import SpareRunner
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.arithmetic import Arithmetic
@@ -237,7 +232,7 @@ class SeatRunners:
         return held, LoadSeat(
             model_path=str(path),
             instance_id=key.instance_id,
-            epoch=key.epoch,
+            epoch=max(key.epoch, AHEAD),
             placement=placement,
             seat_index=key.seat_index,
             bind_host=settings.channel_host,
@@ -248,6 +243,7 @@ class SeatRunners:
             draft_path=str(draft_path or ""),
             working_bytes=self._working_bytes(held),
             cache_path=str(self._this_node.block_store.directory or ""),
+            is_standby=key.epoch == STANDBY,
         )
 
     async def _load_and_hear(self, held: HeldRunner, seat: LoadSeat, files: _Files) -> None:
@@ -508,8 +504,8 @@ class SeatRunners:
         return next((held.block_format for held in found), None)
 
     def pids(self) -> dict[SeatKey, int]:
-        """The process ids of the runners, for operators and for tests that kill runners."""
-        return {key: held.runner.pid for key, held in self._held.items()}
+        """The process ids of the seats' runners, for operators and for tests that kill runners."""
+        return {key: held.runner.pid for key, held in self._held.items() if key.epoch != STANDBY}
 
     async def _find(self, key: SeatKey) -> HeldRunner | None:
         if key in self._starting:

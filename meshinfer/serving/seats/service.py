@@ -21,6 +21,7 @@ from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.planner import seat_memory
 from meshinfer.serving.instances import Instance, instances
+from meshinfer.serving.seats.backups import Backups
 from meshinfer.serving.seats.epochs import DeletedMeanwhile, StaleEpoch
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.ledger import SeatLedger
@@ -104,6 +105,7 @@ class SeatService:
             this_node.own_card().compile_seconds,
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
+        self.backups = Backups(this_node, self._ledger, self.runners.perform)
         self._deadline_changed = trio.Event()
         """Set when the ledger's next deadline may have changed."""
         self._announcements = SeatAnnouncements()
@@ -123,6 +125,7 @@ class SeatService:
             nursery.start_soon(self._watch_view)
             nursery.start_soon(self._watch_clock)
             nursery.start_soon(self._refresh_counters)
+            nursery.start_soon(self.backups.run)
 
     # --- for planners: over the network, or this node's own ---------------------------------------
 
@@ -216,6 +219,10 @@ class SeatService:
     def has_sessions(self) -> bool:
         """Whether a session runs or waits at any seat of this node."""
         return any(each.sessions for each in self._ledger.reports())
+
+    @property
+    def loads_standby(self) -> bool:
+        return any(not each.loaded for each in self._ledger.standbys().values())
 
     def sessions(self, instance: Instance) -> int:
         """Sessions that run or wait at this node's seats of an instance."""

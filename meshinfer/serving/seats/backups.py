@@ -1,0 +1,241 @@
+"""The seats of other nodes for which this node is the backup (`planning.replicas`), and its standbys.
+
+A *standby* is a runner that has loaded and warmed up the layers of such a seat. The repair that gives this node the seat rebinds
+the runner, and loads nothing. The ledger holds a standby without a promise, so its memory is free for every planner.
+
+    starts   when the instance has been ready for a while, nothing else loads here, the files are here, and memory is idle
+    ends     when a seat or another program needs the memory, on battery, or when this node is no longer the backup
+
+A standby that was ended against its will starts again only after a back-off.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.memory import seat_memory, with_usable
+from meshinfer.planning.repair import taken_over, with_warm_seats
+from meshinfer.planning.replicas import backup_node, uses_blocks
+from meshinfer.planning.stored_layers import has_files
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.seats.held_seat import STANDBY, SeatKey
+from meshinfer.serving.seats.ledger import WARM_SECONDS, SeatLedger
+from meshinfer.serving.seats.seat_effects import SeatEffect
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.system.power import Battery
+from meshinfer.topology.card import BackupReport
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Placement, Seat
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 1.0
+SETTLE_SECONDS = 5.0
+"""How long a seat must have served before its standby loads. The first answer, or those that a repair resumes, come first."""
+NO_ROOM_SECONDS = 10.0
+"""Interval between attempts while a standby does not fit."""
+BACK_OFF_SECONDS = 60.0
+"""Delay after a standby has lost its memory or has failed. It doubles each time, up to `LONGEST_BACK_OFF_SECONDS`."""
+LONGEST_BACK_OFF_SECONDS = 3600.0
+HEADROOM = 0.1
+"""Share of the usable memory that a new standby leaves free: twice the smallest change that a node announces."""
+BATTERY_SECONDS = 30.0
+MAX_BACKUPS = 64
+"""As many as a card can name."""
+
+
+@dataclass(slots=True)
+class Backup:
+    """One seat for which this node is the backup."""
+
+    placement: Placement
+    epoch: int
+    seat: Seat
+    uses_blocks: bool
+    seen_at: float
+    """When its instance was last in the view."""
+    not_before: float
+    """The earliest start of its standby."""
+    is_serving: bool = True
+    has_started: bool = False
+    back_offs: int = 0
+
+    def is_for(self, placement: Placement, seat: Seat) -> bool:
+        """Whether a standby of this seat would serve that one. The pool may have another size."""
+
+        def loaded(each: Placement, of: Seat) -> tuple[object, ...]:
+            return of, each.model_digest, each.engine_of(of), each.kv_format, each.draft, each.mtp
+
+        return loaded(self.placement, self.seat) == loaded(placement, seat)
+
+    def back_off(self, now: float) -> None:
+        self.not_before = now + min(BACK_OFF_SECONDS * 2**self.back_offs, LONGEST_BACK_OFF_SECONDS)
+        self.has_started, self.back_offs = False, self.back_offs + 1
+
+
+def next_backups(
+    before: Mapping[SeatKey, Backup], own_id: NodeId, instances: Sequence[Instance], topology: Topology, now: float
+) -> dict[SeatKey, Backup]:
+    """This node's backups in a new view, by the keys of their standbys. Pure.
+
+    They change only while their instance is ready, so that they are still there for its repair.
+    """
+    found: dict[SeatKey, Backup] = {}
+    states = {instance.instance_id: instance.state for instance in instances}
+    for key, backup in before.items():
+        if key.instance_id not in states:
+            # An instance that has lost all its nodes leaves the view, and the next request places it again.
+            if backup.seat.node_id not in topology.by_id and now < backup.seen_at + WARM_SECONDS:
+                found[key] = replace(backup, is_serving=False)
+        elif states[key.instance_id] != "ready":
+            not_before = max(backup.not_before, now + SETTLE_SECONDS)
+            found[key] = replace(backup, is_serving=False, seen_at=now, not_before=not_before)
+    for instance in instances:
+        placement = instance.placement
+        for index, seat in enumerate(placement.seats if instance.state == "ready" else ()):
+            node = backup_node(placement, index, topology.nodes)
+            if node is None or node.node_id != own_id:
+                continue
+            key = SeatKey(instance.instance_id, STANDBY, index)
+            usable = uses_blocks(placement, seat, topology.by_id[seat.node_id], node)
+            found[key] = new = Backup(placement, instance.epoch, seat, usable, now, now + SETTLE_SECONDS)
+            if (old := before.get(key)) and old.is_for(placement, seat):
+                new.not_before, new.has_started, new.back_offs = old.not_before, old.has_started, old.back_offs
+    return dict(list(found.items())[:MAX_BACKUPS])
+
+
+class Backups:
+    """Announces this node's backups, and starts and ends their standbys; `run` starts it."""
+
+    def __init__(
+        self, this_node: ThisNode, ledger: SeatLedger, perform: Callable[[list[SeatEffect]], Awaitable[None]]
+    ) -> None:
+        self._this_node = this_node
+        self._ledger = ledger
+        self._perform = perform
+        self._backups: dict[SeatKey, Backup] = {}
+        self.read_battery: Callable[[], Battery | None] = lambda: None
+        """Returns the state of this machine's battery. It may block."""
+        self._is_on_battery, self._battery_read_at = False, -math.inf
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._give_way)
+            while True:
+                self.announce()
+                await sleep_to_tick(LOOK_SECONDS)
+                await self._follow_view()
+                await self._keep_standbys()
+
+    def announce(self) -> None:
+        """Put the backups on this node's card, with the state of their standbys."""
+        standbys = self._ledger.standbys()
+        reports = tuple(
+            BackupReport(
+                key.instance_id,
+                backup.placement.model_id,
+                backup.seat,
+                standby=standbys[key].placement.seats[key.seat_index] if key in standbys else None,
+                is_loaded=key in standbys and standbys[key].loaded,
+                uses_blocks=backup.uses_blocks,
+                placement=backup.placement if len(backup.placement.node_ids) == 1 else None,
+            )
+            for key, backup in sorted(self._backups.items(), key=lambda each: (each[0].instance_id, each[0].seat_index))
+        )
+        if reports != self._this_node.own_card().backups:
+            self._this_node.announce(backups=reports)
+
+    async def _give_way(self) -> None:
+        """End standbys as soon as the usable memory on this node's card no longer covers them."""
+        watch = self._this_node.mesh.changes()
+        while True:
+            await watch.changed()
+            if self._ledger.standbys():
+                self._limit_promises()
+                if effects := self._ledger.free_standbys():
+                    await self._perform(effects)
+
+    def _limit_promises(self) -> None:
+        own = self._this_node.own_card()
+        self._ledger.limit_promises(own.memory_usable_bytes, {each.pool: each.usable_bytes for each in own.pools})
+
+    async def _follow_view(self) -> None:
+        this_node, before = self._this_node, self._backups
+        instances, topology, now = this_node.instances(), this_node.mesh.topology(), trio.current_time()
+        if not before and (not instances or len(topology.nodes) == 1):
+            return
+        after = await this_node.in_thread(partial(next_backups, before, this_node.node_id, instances, topology, now))
+        self._backups = after
+        outdated = [key for key in self._ledger.standbys() if not (key in after and after[key].has_started)]
+        await self._end(outdated, "this node is no longer its backup")
+
+    async def _keep_standbys(self) -> None:
+        if not self._backups or not self._this_node.settings.standby:
+            return
+        now = trio.current_time()
+        if now >= self._battery_read_at + BATTERY_SECONDS:
+            battery: Battery | None = await self._this_node.in_thread(self.read_battery)
+            self._is_on_battery, self._battery_read_at = battery is not None and not battery.plugged_in, now
+        if self._is_on_battery or self._this_node.is_draining:
+            await self._end(list(self._ledger.standbys()), "this node is on battery, or about to leave")
+            return
+        standbys = self._ledger.standbys()
+        for key, backup in self._backups.items():
+            if backup.has_started and key not in standbys:
+                backup.back_off(now)
+        for key, backup in self._backups.items():
+            if self._may_start(key, backup, now):
+                backup.not_before = now + NO_ROOM_SECONDS
+                try:
+                    await self._start(key, backup)
+                except MeshinferError as error:  # the model's card is unavailable
+                    log.debug("no standby for seat %s: %s", key, error)
+
+    def _may_start(self, key: SeatKey, backup: Backup, now: float) -> bool:
+        placement, seat = backup.placement, backup.seat
+        return (
+            backup.is_serving
+            and not backup.has_started
+            and now >= backup.not_before
+            and self._ledger.is_calm
+            and not self._ledger.is_deleted(key.instance_id, backup.epoch, now)
+            and has_files(self._this_node.own_card(), placement, seat.start, seat.end, seat.rank, seat.ranks)
+        )
+
+    async def _start(self, key: SeatKey, backup: Backup) -> None:
+        """Load the seat that a repair would give this node, if it fits beside all that is held here."""
+        this_node, old, index = self._this_node, backup.placement, key.seat_index
+        card = await this_node.with_draft((await this_node.model_cards.get(old.model_id)).card, old.draft)
+        chunk_tokens, own = this_node.settings.prefill_chunk_tokens, this_node.own_card()
+        idle = with_usable(own, lambda pool, usable: int(usable * (1 - HEADROOM)) - self._ledger.warm_bytes(pool))
+        topology = this_node.mesh.topology()
+
+        def plan() -> Placement | None:
+            cards = (idle if each.node_id == own.node_id else each for each in topology.nodes)
+            freed = Topology.of((each.with_freed(key.instance_id) for each in cards), topology.links)
+            among = with_warm_seats(old, [index], freed, card, chunk_tokens)
+            found = taken_over(old, index, own.node_id, among, card, chunk_tokens)
+            return found and found.placement
+
+        placement: Placement | None = await this_node.in_thread(plan)
+        now = trio.current_time()
+        if placement is None or not self._ledger.is_calm or self._ledger.is_deleted(key.instance_id, backup.epoch, now):
+            return
+        needs = seat_memory(card, replace(placement, snapshots=0), index, own, chunk_tokens).needs
+        self._limit_promises()
+        if effects := self._ledger.stand_by(key, placement, needs, now):
+            backup.has_started = True
+            await self._perform(effects)
+
+    async def _end(self, keys: Sequence[SeatKey], reason: str) -> None:
+        if effects := [effect for key in keys for effect in self._ledger.end_standby(key, reason)]:
+            await self._perform(effects)

@@ -1,0 +1,204 @@
+"""A backup keeps the layers of another node's seat loaded while its memory is idle.
+
+These tests run whole agents with the exact engine on virtual time.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any
+
+import pytest
+import trio
+
+from meshinfer.base.ids import ModelId
+from meshinfer.base.units import MIB
+from meshinfer.planning.workload import Constraints
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.losses import losses_now
+from meshinfer.serving.seats.backups import BACK_OFF_SECONDS, BATTERY_SECONDS, LOOK_SECONDS, SETTLE_SECONDS
+from meshinfer.system.power import Battery
+from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.testing.engine import FakeRunner, FakeSpeed
+from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.wire.messages import Place
+from tests.sim.whole_agents import SMALL_MODEL
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+SPEED = FakeSpeed(load_seconds=3.0, step_seconds=0.05)
+OTHER = replace(SMALL_MODEL, model_id=ModelId("phantom/other"), digest="5a" * 24)
+STARTED_SECONDS = SETTLE_SECONDS + 3 * LOOK_SECONDS
+"""By then, a standby would have started."""
+
+
+@dataclass
+class Served:
+    cluster: Cluster
+    origin: SimNode
+    """The last node. It is a backup, and has no seat unless all nodes have one."""
+
+    @property
+    def instance(self) -> Instance:
+        return next(each for each in self.origin.instances() if each.placement.model_id == SMALL_MODEL.model_id)
+
+    def standbys(self, node: SimNode | None = None) -> list[FakeRunner]:
+        return self.cluster.fabric.standbys_of((node or self.origin).node_id)
+
+    async def loaded(self, count: int = 1) -> list[FakeRunner]:
+        def loaded() -> int:
+            return sum(each.is_loaded for each in self.origin.serving.this_node.own_card().backups or ())
+
+        await self.cluster.until(lambda: loaded() == count)
+        return self.standbys()
+
+    def offer(self, size_bytes: int) -> None:
+        self.origin.serving.this_node.announce(memory_usable_bytes=size_bytes)
+
+    async def pause_at_loss_of(self, lost: SimNode) -> float:
+        times: list[float] = []
+
+        def on_token(index: int) -> None:
+            times.append(trio.current_time())
+            if index == 3:
+                self.cluster.kill(lost)
+
+        answer = await self.cluster.ask(self.origin, self.cluster.request((1, 2), 10), on_token)
+        assert answer == exact_answer((1, 2), 7, 10)
+        return max(after - before for before, after in pairwise(times))
+
+
+async def place(through: SimNode, model_id: ModelId, nodes: Sequence[SimNode]) -> None:
+    layers = tuple((node.node_id, SMALL_MODEL.layer_count // len(nodes)) for node in nodes)
+    only = Constraints(nodes=tuple(node.node_id for node in nodes), layers=layers)
+    await through.serving.planner_client.place(Place(model_id, WORKLOAD, only))
+
+
+@asynccontextmanager
+async def served(count: int = 2, seats: int = 1, **settings: Any) -> AsyncGenerator[Served]:
+    """The first `seats` nodes run a model that fits on one."""
+    cluster = Cluster(random.Random(1), model=SMALL_MODEL, others=(OTHER,), speed=SPEED, settings=settings)
+    async with cluster.running(count):
+        case = Served(cluster, cluster.nodes[-1])
+        await place(case.origin, SMALL_MODEL.model_id, cluster.nodes[:seats])
+        await cluster.until(lambda: [each.state for each in case.origin.instances()] == ["ready"])
+        yield case
+    assert cluster.network.failures == []
+
+
+@pytest.mark.parametrize(("count", "seats", "standbys"), [(2, 1, 1), (3, 2, 2), (2, 2, 1)])
+async def test_a_failover_to_a_standby_loads_nothing(count: int, seats: int, standbys: int) -> None:
+    async with served(count, seats) as case:
+        waiting = await case.loaded(standbys)
+        before = case.cluster.fabric.runners_of(case.origin.node_id)
+        assert await case.pause_at_loss_of(case.cluster.nodes[0]) < SPEED.load_seconds
+        after = case.cluster.fabric.runners_of(case.origin.node_id)
+        assert len(after) == len(before) + 1
+        assert {*after} <= {*before, *waiting}
+        assert len(case.standbys()) == standbys - 1, "that of another seat stays"
+
+
+async def test_a_standby_is_warmed_up_and_is_no_seat() -> None:
+    async with served() as case:
+        await case.loaded()
+        await trio.sleep(LOOK_SECONDS)
+        serving = case.origin.serving
+        card = serving.this_node.own_card()
+        assert [each.prompt_tokens > 0 for each in serving.seats.runners.heartbeats().values()] == [True]
+        assert (card.seats, card.placements, card.memory_promised_bytes) == ((), (), 0)
+        assert not serving.is_working()
+        (failover,) = (await losses_now(serving.this_node)).failovers
+        assert (failover.seats[0].standby, failover.terms.load_seconds) == ("ready", 0)
+
+
+async def test_no_standby_loads_before_the_instance_has_settled_or_with_the_setting_off() -> None:
+    async with served() as case:
+        await trio.sleep(SETTLE_SECONDS - 0.1)
+        assert not case.standbys()
+    async with served(standby=False) as case:
+        await trio.sleep(STARTED_SECONDS)
+        assert not case.standbys()
+        assert case.origin.serving.this_node.own_card().backups
+
+
+async def test_another_model_gets_the_memory_of_a_standby() -> None:
+    async with served() as case:
+        await case.loaded()
+        await place(case.origin, OTHER.model_id, [case.origin])
+        assert not case.standbys()
+        await case.cluster.until(lambda: [each.state for each in case.origin.instances()] == ["ready"] * 2)
+
+
+@pytest.mark.slow
+async def test_other_programs_get_the_memory_and_the_standby_backs_off() -> None:
+    async with served() as case:
+        for times in (1, 2):
+            await case.loaded()
+            case.offer(16 * MIB)
+            assert await case.cluster.until(lambda: not case.standbys()) < 0.1
+            case.offer(48 * MIB)
+            await trio.sleep(times * BACK_OFF_SECONDS - 1)
+            assert not case.standbys()
+        await case.loaded()
+
+
+@pytest.mark.slow
+async def test_a_standby_lasts_and_its_crash_breaks_nothing() -> None:
+    async with served(3, 2) as case:
+        runners, epoch = await case.loaded(2), case.instance.epoch
+        await trio.sleep(120)
+        assert case.standbys() == runners
+        runners[0].die("killed")
+        runners[1].hang(frozen=True)
+        await trio.sleep(BACK_OFF_SECONDS - 1)
+        assert not case.standbys()
+        await case.loaded(2)
+        assert (case.instance.epoch, case.instance.state) == (epoch, "ready")
+
+
+async def test_unloading_ends_the_standby() -> None:
+    async with served() as case:
+        await case.loaded()
+        freed, _ = await case.cluster.nodes[0].serving.planner.delete(case.instance)
+        assert not case.standbys()
+        assert list(freed) == [case.cluster.nodes[0].node_id]
+        await case.cluster.until(lambda: case.origin.serving.this_node.own_card().backups == (), 2 * LOOK_SECONDS)
+
+
+@pytest.mark.slow
+async def test_the_standby_of_a_lost_model_ends_if_no_request_comes() -> None:
+    async with served() as case:
+        await case.loaded()
+        case.cluster.kill(case.cluster.nodes[0])
+        await case.cluster.until(lambda: not case.standbys())
+        await case.loaded(0)
+
+
+@pytest.mark.slow
+async def test_no_standby_on_battery() -> None:
+    async with served() as case:
+        await case.loaded()
+        case.origin.serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+        await case.cluster.until(lambda: not case.standbys(), BATTERY_SECONDS + 2 * LOOK_SECONDS)
+        await trio.sleep(2 * BACK_OFF_SECONDS)
+        assert not case.standbys()
+
+
+async def test_an_idle_node_that_joins_takes_the_standby_over() -> None:
+    async with served(2, 2) as case:
+        await case.loaded()
+        joiner = await case.cluster.start("joiner", case.origin.home.with_name("joiner"))
+        await case.cluster.until(lambda: len(case.standbys(joiner)) == 2)
+        assert not any(case.standbys(node) for node in case.cluster.nodes[:2])
+
+
+async def test_a_leaving_node_hands_over_to_the_standby() -> None:
+    async with served() as case:
+        waiting = await case.loaded()
+        await case.cluster.nodes[0].serving.leave("node left")
+        assert case.cluster.fabric.runners_of(case.origin.node_id) == waiting
+        assert await case.cluster.ask(case.origin, case.cluster.request((1, 2), 3)) == exact_answer((1, 2), 7, 3)
