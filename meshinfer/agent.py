@@ -69,7 +69,7 @@ from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.serving.tokenizer_preload import load_tokenizers_ahead
 from meshinfer.system.files import raise_open_files_limit
 from meshinfer.system.memory import map_large_blocks
-from meshinfer.system.power import leaving_percent, stay_awake, until_low
+from meshinfer.system.power import battery, leaving_percent, stay_awake, until_low
 from meshinfer.system.priority import prefer_low_latency
 from meshinfer.system.processes import MessageSocket, parent_socket
 from meshinfer.system.signals import on_terminate
@@ -246,6 +246,7 @@ async def run_agent(
             ),
         )
         runners.ran_out_of_memory, runners.pool_ran_out = memory.ran_out, devices.ran_out
+        serving.seats.backups.read_battery = battery
         speed_probe = node_probe(
             this_node, serving.seats, store, parts, kernels=machine.kernels, limit_memory=memory.limit
         )

@@ -198,6 +198,8 @@ class SeatLoop:
         """Serve the seat until the agent rebinds the loaded layers to a seat of another epoch."""
         if self._has_all_channels:
             self._linked()
+        elif self._load.is_standby:
+            self._warm_up()
         self._progress.be_idle()
         try:
             while True:

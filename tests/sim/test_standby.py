@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
@@ -27,8 +28,6 @@ from meshinfer.testing.engine import FakeRunner, FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import SMALL_MODEL
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 SPEED = FakeSpeed(load_seconds=3.0, step_seconds=0.05)
 OTHER = replace(SMALL_MODEL, model_id=ModelId("phantom/other"), digest="5a" * 24)
@@ -91,7 +90,9 @@ async def served(count: int = 2, seats: int = 1, **settings: Any) -> AsyncGenera
 
 
 @pytest.mark.parametrize(("count", "seats", "standbys"), [(2, 1, 1), (3, 2, 2), (2, 2, 1)])
-async def test_a_failover_to_a_standby_loads_nothing(count: int, seats: int, standbys: int) -> None:
+async def test_a_failover_to_a_standby_loads_nothing(
+    autojump_clock: MockClock, count: int, seats: int, standbys: int
+) -> None:
     async with served(count, seats) as case:
         waiting = await case.loaded(standbys)
         before = case.cluster.fabric.runners_of(case.origin.node_id)
@@ -102,20 +103,22 @@ async def test_a_failover_to_a_standby_loads_nothing(count: int, seats: int, sta
         assert len(case.standbys()) == standbys - 1, "that of another seat stays"
 
 
-async def test_a_standby_is_warmed_up_and_is_no_seat() -> None:
-    async with served() as case:
-        await case.loaded()
+async def test_a_standby_is_warmed_up_and_is_no_seat(autojump_clock: MockClock) -> None:
+    async with served(3, 2) as case:
+        await case.loaded(2)
         await trio.sleep(LOOK_SECONDS)
         serving = case.origin.serving
         card = serving.this_node.own_card()
-        assert [each.prompt_tokens > 0 for each in serving.seats.runners.heartbeats().values()] == [True]
+        assert [each.prompt_tokens > 0 for each in serving.seats.runners.heartbeats().values()] == [True] * 2
         assert (card.seats, card.placements, card.memory_promised_bytes) == ((), (), 0)
         assert not serving.is_working()
-        (failover,) = (await losses_now(serving.this_node)).failovers
+        failover, _ = (await losses_now(serving.this_node)).failovers
         assert (failover.seats[0].standby, failover.terms.load_seconds) == ("ready", 0)
 
 
-async def test_no_standby_loads_before_the_instance_has_settled_or_with_the_setting_off() -> None:
+async def test_no_standby_loads_before_the_instance_has_settled_or_with_the_setting_off(
+    autojump_clock: MockClock,
+) -> None:
     async with served() as case:
         await trio.sleep(SETTLE_SECONDS - 0.1)
         assert not case.standbys()
@@ -125,7 +128,7 @@ async def test_no_standby_loads_before_the_instance_has_settled_or_with_the_sett
         assert case.origin.serving.this_node.own_card().backups
 
 
-async def test_another_model_gets_the_memory_of_a_standby() -> None:
+async def test_another_model_gets_the_memory_of_a_standby(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
         await place(case.origin, OTHER.model_id, [case.origin])
@@ -134,7 +137,7 @@ async def test_another_model_gets_the_memory_of_a_standby() -> None:
 
 
 @pytest.mark.slow
-async def test_other_programs_get_the_memory_and_the_standby_backs_off() -> None:
+async def test_other_programs_get_the_memory_and_the_standby_backs_off(autojump_clock: MockClock) -> None:
     async with served() as case:
         for times in (1, 2):
             await case.loaded()
@@ -147,7 +150,7 @@ async def test_other_programs_get_the_memory_and_the_standby_backs_off() -> None
 
 
 @pytest.mark.slow
-async def test_a_standby_lasts_and_its_crash_breaks_nothing() -> None:
+async def test_a_standby_lasts_and_its_crash_breaks_nothing(autojump_clock: MockClock) -> None:
     async with served(3, 2) as case:
         runners, epoch = await case.loaded(2), case.instance.epoch
         await trio.sleep(120)
@@ -160,7 +163,7 @@ async def test_a_standby_lasts_and_its_crash_breaks_nothing() -> None:
         assert (case.instance.epoch, case.instance.state) == (epoch, "ready")
 
 
-async def test_unloading_ends_the_standby() -> None:
+async def test_unloading_ends_the_standby(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
         freed, _ = await case.cluster.nodes[0].serving.planner.delete(case.instance)
@@ -170,7 +173,7 @@ async def test_unloading_ends_the_standby() -> None:
 
 
 @pytest.mark.slow
-async def test_the_standby_of_a_lost_model_ends_if_no_request_comes() -> None:
+async def test_the_standby_of_a_lost_model_ends_if_no_request_comes(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
         case.cluster.kill(case.cluster.nodes[0])
@@ -179,7 +182,7 @@ async def test_the_standby_of_a_lost_model_ends_if_no_request_comes() -> None:
 
 
 @pytest.mark.slow
-async def test_no_standby_on_battery() -> None:
+async def test_no_standby_on_battery(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
         case.origin.serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
@@ -188,7 +191,7 @@ async def test_no_standby_on_battery() -> None:
         assert not case.standbys()
 
 
-async def test_an_idle_node_that_joins_takes_the_standby_over() -> None:
+async def test_an_idle_node_that_joins_takes_the_standby_over(autojump_clock: MockClock) -> None:
     async with served(2, 2) as case:
         await case.loaded()
         joiner = await case.cluster.start("joiner", case.origin.home.with_name("joiner"))
@@ -196,7 +199,7 @@ async def test_an_idle_node_that_joins_takes_the_standby_over() -> None:
         assert not any(case.standbys(node) for node in case.cluster.nodes[:2])
 
 
-async def test_a_leaving_node_hands_over_to_the_standby() -> None:
+async def test_a_leaving_node_hands_over_to_the_standby(autojump_clock: MockClock) -> None:
     async with served() as case:
         waiting = await case.loaded()
         await case.cluster.nodes[0].serving.leave("node left")
