@@ -155,6 +155,7 @@ class Node:
         temperature: float | None = None,
         seed: int | None = None,
         on_text: Callable[[str], object] | None = None,
+        store_cache: bool = True,
     ) -> Completion:
         """Generate a chat response. The model is downloaded, placed and loaded if necessary.
 
@@ -165,11 +166,14 @@ class Node:
             temperature: 0 for greedy decoding.
             seed: makes sampling repeatable.
             on_text: called with each piece of text as it arrives. An exception from it cancels the request.
+            store_cache: False keeps the conversation's KV cache off the disks of all nodes.
         """
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else [dict(one) for one in prompt]
         model = provide_model(model, self.url, self.api_key, self._home)
         body = Dials(self.url, self.api_key, model, max_tokens, temperature, seed).body(messages)
         del body["truncation"]  # a program should learn that its conversation is too long
+        if not store_cache:
+            body["prompt_cache_retention"] = "in_memory"
         answer, reasoning = Answer(), ""
         with open_stream(self.url, self.api_key, "POST", "/v1/chat/completions", body) as lines:
             for event in events_in(lines):

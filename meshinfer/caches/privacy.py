@@ -6,9 +6,9 @@ The agent does this while it runs (`serving.cache_control`), otherwise the comma
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -50,6 +50,19 @@ class CacheReport:
     models: Annotated[tuple[CachedModel, ...], sized(0, MOST_MODELS)]
     freed_bytes: Count = 0
     """By its last clear."""
+
+
+def report_json(report: CacheReport | None, *, has_cleared: bool) -> dict[str, Any]:
+    """A report as the API and the command line show it. None: the node has an earlier release."""
+    known = report or CacheReport("off_for_node", 0, 0.0, ())
+    return {
+        "state": report.state if report else "unsupported",
+        "size_bytes": sum(model.size_bytes for model in known.models),
+        "max_bytes": known.max_bytes,
+        "max_age_seconds": known.max_age_seconds,
+        "models": [asdict(model) for model in known.models],
+        **({"freed_bytes": known.freed_bytes} if has_cleared else {}),
+    }
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,6 +116,11 @@ def post(url: str, api_key: str, path: str, body: Any) -> Any:
     return _request(url, api_key, "POST", path, json=body)
 
 
+def put(url: str, api_key: str, path: str, body: Any) -> Any:
+    """Send `PUT path` and return the JSON of the response. Raises the same errors as `get`."""
+    return _request(url, api_key, "PUT", path, json=body)
+
+
 def delete(url: str, api_key: str, path: str) -> Any:
     """Send `DELETE path` and return the JSON of the response. Raises the same errors as `get`."""
     return _request(url, api_key, "DELETE", path)

@@ -9,6 +9,7 @@ import typer
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli import (
+    cache,
     chat,
     config,
     connect,
@@ -66,6 +67,13 @@ MODELS: Mapping[str, str] = {
     "unload": "unload MODEL",
 }
 
+CACHE: Mapping[str, str] = {
+    **dict.fromkeys(("list", "ls", "show", "info", "status"), "cache"),
+    **dict.fromkeys(("clean", "purge", "prune", "rm", "delete"), "cache clear"),
+    "disable": "cache off",
+    "enable": "cache on",
+}
+
 
 class _UnknownCommand(MeshinferError):
     """A command that other tools have."""
@@ -85,6 +93,10 @@ class _Group(PlainGroup):
 
 class _Models(_Group):
     other_words = MODELS
+
+
+class _Cache(_Group):
+    other_words = CACHE
 
 
 def _explained(error: Any) -> Exception:
@@ -177,6 +189,7 @@ app.command(rich_help_panel="The mesh")(connect.connect)
 app.command(rich_help_panel="The mesh")(bench)
 app.command(rich_help_panel="The mesh")(load.load)
 app.command(rich_help_panel="The mesh")(unload.unload)
+app.add_typer(cache.app, name="cache", cls=_Cache, rich_help_panel="The mesh")
 app.command(rich_help_panel="Other")(simulate.simulate)
 app.command(rich_help_panel="Other")(version.version)
 

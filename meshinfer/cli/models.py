@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
+from urllib.parse import quote
 
 import typer
 from rich.text import Text
@@ -25,6 +26,7 @@ from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
 from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.cache import clear_in_home
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -457,12 +459,28 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
             ) from error
         raise UnknownModel(error.what, do="`meshinfer models list` shows the models of this node") from error
     _wait_for_agent(api, api_key, ModelId(model), "")
+    _clear_cache_of(ModelId(model), place, api, api_key)
     err.print(f"Deleted {model} from this node.")
     if cached:
         command = f"{hf_command()} cache rm model/{cached}"
         err.print(
             f"Its files are still in the hub's cache, for other programs. To free the disk: {command}", soft_wrap=True
         )
+
+
+def _clear_cache_of(model_id: ModelId, home: Path, api: str | None, api_key: str) -> None:
+    """Clear a deleted model's prefix cache on all nodes, unless another one is known to have the whole model."""
+    if api is None:
+        clear_in_home(home, model_id, on_mesh=True)
+        return
+    try:
+        here = own_node_ids(api, api_key)
+        entries = (each for each in get(api, api_key, "/models")["models"] if each["model_id"] == model_id)
+        if not any(set(each["node_ids"]).difference(here, each.get("part_bytes", ())) for each in entries):
+            delete(api, api_key, f"/cache?model={quote(model_id)}")
+    except MeshinferError:
+        note = f"Other nodes may still have its prefix cache. `meshinfer cache clear {model_id}` deletes that."
+        err.print(note, style="yellow", soft_wrap=True)
 
 
 def _in_hub_cache(store: ModelStore, model_id: ModelId) -> str:

@@ -12,7 +12,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.units import format_bytes, format_layers, format_seconds
+from meshinfer.base.units import format_bytes, format_layers, format_seconds, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
 from meshinfer.cli.load import cache_tokens
@@ -52,8 +52,11 @@ def status(
     out.print(mesh(topology, instances, here, home, verbose=verbose, remarks=remarks), crop=False)
     for line in lost_already(at_risk.get("lost_layers", {})):
         out.print("", Text(with_home(line, home), style="red"), sep="\n")
-    if len(topology["nodes"]) > 1 and (losses := at_risk["losses"]):
-        lines = (Text(printable(line)) for line in lost_with(losses, topology["nodes"]))
+    nodes = topology["nodes"]
+    if len(nodes) > 1 and (
+        risks := [*pauses(at_risk.get("failovers", []), nodes), *lost_with(at_risk["losses"], nodes)]
+    ):
+        lines = (Text(printable(line)) for line in risks)
         out.print("", Text("If a node is lost", style="bold"), *lines, sep="\n", crop=False)
 
 
@@ -250,6 +253,23 @@ def bar(start: int, end: int, layer_count: int, style: str) -> Text:
     first = math.floor(start * cells / layer_count + 0.5)
     last = math.floor(end * cells / layer_count + 0.5)
     return Text.assemble(("·" * first, "dim"), ("█" * (last - first), style), ("·" * (cells - last), "dim"))
+
+
+def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
+    """How long each model would pause without each of its nodes, and which node is prepared to take over."""
+    for each in failovers:
+        if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
+            backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
+            pause = f"{each['model_id']} pauses for about {format_wait(each['pause_seconds'])}"
+            yield f"without {name_of(each['node_id'], nodes)}, {pause}: {'; '.join(backups)}"
+
+
+def _backup_text(seat: Any, nodes: dict[str, Any]) -> str:
+    if seat["backup_node_id"] is None:
+        return "no node has a replica of its cache"
+    behind = f", {seat['behind_tokens']:,} tokens behind" if seat["behind_tokens"] else ""
+    replica = f"has a replica of its cache{behind}" if seat["has_replica"] else "has no replica of its cache"
+    return f"{name_of(seat['backup_node_id'], nodes)} {'is on standby and ' * (seat['standby'] == 'ready')}{replica}"
 
 
 def lost_with(losses: dict[str, Any], nodes: dict[str, Any]) -> list[str]:

@@ -11,7 +11,6 @@ All three answer in the same form, with the nodes that they concern.
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any, Literal, NotRequired
 
 from pydantic import BaseModel, ConfigDict
@@ -27,7 +26,7 @@ from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.validation import validated
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState
+from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json
 from meshinfer.planning.replicas import replica_node
 from meshinfer.serving.cache_control import CacheReports
 from meshinfer.topology.cache_rules import ALL_MODELS
@@ -147,7 +146,7 @@ class CacheApi(Endpoints):
                 continue  # a further GPU has no store of its own
             if isinstance(report, CacheReport | Refused):
                 found = report if isinstance(report, CacheReport) else None
-                nodes.append({"node_id": node_id, "name": name, **node_cache(found, has_cleared=has_cleared)})
+                nodes.append({"node_id": node_id, "name": name, **report_json(found, has_cleared=has_cleared)})
             else:
                 unreached.append({"node_id": node_id, "name": name, "reason": "it does not answer"})
         for member in self._backend.members() if of_mesh else ():
@@ -185,16 +184,3 @@ class CacheApi(Endpoints):
                     }
                 )
         return replicas
-
-
-def node_cache(report: CacheReport | None, *, has_cleared: bool) -> dict[str, Any]:
-    """A `NodeCache` without the node's id and name. None: the node has an earlier release."""
-    known = report or CacheReport("off_for_node", 0, 0.0, ())
-    return {
-        "state": report.state if report else "unsupported",
-        "size_bytes": sum(model.size_bytes for model in known.models),
-        "max_bytes": known.max_bytes,
-        "max_age_seconds": known.max_age_seconds,
-        "models": [asdict(model) for model in known.models],
-        **({"freed_bytes": known.freed_bytes} if has_cleared else {}),
-    }

@@ -93,6 +93,7 @@ export function Chat({ id }) {
         onStop=${() => stop(conversation.id)}
         key=${`${conversation.id} ${edited}`}
         draft=${stored ? conversation.id : "new"}
+        isPrivate=${conversation.options.isPrivate}
         initial=${edited === null ? null : conversation.messages[edited]}
       />
     </section>
@@ -106,7 +107,7 @@ function fixOf({ error, code, param, model } = {}, { models, options, again, edi
     .filter((one) => one.model_id !== model && (code !== "no_room" || one.file_bytes < models[model]?.file_bytes))
     .sort((one, next) => next.file_bytes - one.file_bytes);
   if (["temperature", "max_tokens"].includes(param) && (options.temperature || options.maxTokens)) {
-    return { label: "Reset the options", act: () => again({ options: { system: options.system } }) };
+    return { label: "Reset the options", act: () => again({ options: { system: options.system, isPrivate: options.isPrivate } }) };
   }
   if (code === "context_length_exceeded") return { label: "Shorten the message", act: edit };
   if (["no_room", "no_chat_template"].includes(code) && other) {
@@ -148,7 +149,7 @@ function Conversations({ list, current, open, onClose }) {
         </li>`,
       )}
     </ul>
-    <p class="hint">Chats are stored in this browser only.</p>
+    <p class="hint">Chats are stored in this browser, and their <a href="#/mesh">prefix cache</a> on the laptops.</p>
   </nav>`;
 }
 

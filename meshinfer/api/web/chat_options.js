@@ -59,6 +59,10 @@ export function ChatOptions({ options, onChange }) {
         <input type="number" min="1" step="1" placeholder="up to the context limit" value=${options.maxTokens ?? ""}
           onInput=${set("maxTokens")} />
       </label>
+      <label class="choice">
+        <input type="checkbox" checked=${options.isPrivate ?? false} onChange=${(event) => onChange({ ...options, isPrivate: event.target.checked })} />
+        Private: not stored in this browser or on any laptop's disk
+      </label>
     </div>
   </details>`;
 }

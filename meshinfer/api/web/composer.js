@@ -12,10 +12,10 @@ const LONG_CHARACTERS = 8000; // a longer pasted text becomes a file: in the fie
 const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
 
 /**
- * `draft`: the name under which the text is kept until it is sent. `initial`: the question that is written again. `early`: the
+ * `draft`: the name under which the text is kept until it is sent, unless `isPrivate`. `initial`: the question that is written again. `early`: the
  * models are not known yet. What is sent before that follows as soon as they are.
  */
-export function Composer({ draft, initial, early, disabled, busy, onSend, onStop }) {
+export function Composer({ draft, isPrivate, initial, early, disabled, busy, onSend, onStop }) {
   const [first] = useState(() => initial ?? readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   const [files, setFiles] = useState(first.files ?? []);
@@ -26,8 +26,8 @@ export function Composer({ draft, initial, early, disabled, busy, onSend, onStop
     if (initial || HAS_KEYBOARD) field.current.focus(); // on a phone, the keyboard would hide the answers
   }, []);
   useEffect(() => {
-    if (!initial) keepDraft(draft, { content: text, files });
-  }, [text, files]);
+    if (!initial) keepDraft(draft, isPrivate ? { content: "", files: [] } : { content: text, files });
+  }, [text, files, isPrivate]);
   useLayoutEffect(() => {
     field.current.style.height = "auto";
     field.current.style.height = `${field.current.scrollHeight}px`;

@@ -1,8 +1,8 @@
-// The conversations of this browser, in its local storage: one entry each. Nothing of them is stored on a node.
+// The conversations of this browser, in its local storage: one entry each. A private one is only in the page's memory.
 
 const PREFIX = "meshinfer.conversation.";
 const listeners = new Set();
-const unsaved = new Map(); // conversations for which the storage has no space: they last until the page is closed
+const unsaved = new Map(); // private ones, and those for which the storage has no space: they last until the page is closed
 const parsed = new Map(); // key → {text, conversation}: the list is drawn often, and most conversations do not change
 
 /** All conversations, newest first. An entry that cannot be read is skipped. */
@@ -33,15 +33,25 @@ export function fresh(model) {
 
 /** Store a conversation. False if the browser's storage is full or not allowed: then it ends with the page. */
 export function save(conversation) {
-  try {
-    localStorage.setItem(PREFIX + conversation.id, JSON.stringify(conversation));
+  const isPrivate = conversation.options?.isPrivate ?? false;
+  const isStored = !isPrivate && write(conversation);
+  if (isStored) {
     unsaved.delete(conversation.id);
-  } catch {
+  } else {
     localStorage.removeItem(PREFIX + conversation.id);
     unsaved.set(conversation.id, conversation);
   }
   tell();
-  return !unsaved.has(conversation.id);
+  return isStored || isPrivate;
+}
+
+function write(conversation) {
+  try {
+    localStorage.setItem(PREFIX + conversation.id, JSON.stringify(conversation));
+    return true;
+  } catch {
+    return false;
+  }
 }
 
 export function remove(id) {

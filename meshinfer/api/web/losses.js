@@ -1,36 +1,41 @@
-// What the mesh would lose with each node that cannot be spared: good to know before a lid is closed.
+// How long the loss of each node would pause the models, and what the mesh would lose: good to know before a lid is closed.
 // Also the layers that it has lost already.
 
-import { call } from "./api.js";
-import { layerRanges, shortModel } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
+import { count, layerRanges, seconds, shortModel } from "./format.js";
+import { html, said, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
+import { usePolled } from "./polling.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
 
+function pause({ node_id: node, model_id: model, pause_seconds: expected, seats }) {
+  const backups = [...new Set(seats.map(backup))].join("; ");
+  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected))}: ${backups}.`;
+}
+
+function backup({ backup_node_id: node, has_replica: hasReplica, behind_tokens: behind, standby }) {
+  if (node === null) return "no node has a replica of its cache";
+  const replica = `has ${hasReplica ? "a" : "no"} replica of its cache${hasReplica && behind ? `, ${count(behind, "token")} behind` : ""}`;
+  return `${nodeName(node)} ${standby === "ready" ? "is on standby and " : ""}${replica}`;
+}
+
 export function Losses() {
   const { nodes, models, instances } = useLive();
-  const [{ losses, lost_layers: lost }, setAnswer] = useState({ losses: {}, lost_layers: {} });
+  const [{ losses, lost_layers: lost, failovers = [] }, setAnswer] = useState({ losses: {}, lost_layers: {} });
   // The answer depends on who is there, who has which files, and what is loaded.
   const facts = JSON.stringify([
     Object.keys(nodes),
     Object.values(models).map((model) => [model.node_ids, model.part_bytes]),
     Object.values(instances).map((instance) => instance.placement.seats),
   ]);
-  useEffect(() => {
-    const asking = new AbortController();
-    call("GET", "topology/losses", undefined, asking.signal).then(
-      setAnswer,
-      () => {}, // the other facts of the panel do not depend on it
-    );
-    return () => asking.abort();
-  }, [facts]);
+  usePolled("topology/losses", setAnswer, facts); // replicas and standbys change without them
   const lines = Object.entries(losses).flatMap(([id, loss]) => [
     ...Object.entries(loss.layers).map(([model, ranges]) => `${nodeName(id)} has the only copy of ${layerRanges(ranges)} of ${shortModel(model)}.`),
     ...loss.instances
       .filter((one) => !loss.models.includes(one.model_id))
       .map((one) => `Without ${nodeName(id)}, ${shortModel(one.model_id)} does not fit: ${one.explanation}`),
   ]);
+  lines.unshift(...failovers.filter((one) => one.pause_seconds !== null).map(pause));
   const missing = Object.entries(lost).map(([model, ranges]) => {
     const sentence = `No live node has ${layerRanges(ranges)} of ${shortModel(model)}.`;
     return html`<${Problem} key=${model} error=${{ message: "Start the laptop that had them, or download the model again." }} sentence=${sentence} fix=${getAgain(model, true)} role=${null} />`;

@@ -1,5 +1,6 @@
 // The nodes and links: as a picture, as a table, and what has changed.
 
+import { Cache } from "./cache.js";
 import { ago, bandwidth, bytes, count, percent, seconds } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -58,6 +59,7 @@ export function Mesh() {
     </section>
     <${Links} />
     <${Losses} />
+    <${Cache} />
     <section>
       <h2>What happened</h2>
       ${news.length === 0 && html`<p class="empty">Nothing since you opened this page.</p>`}

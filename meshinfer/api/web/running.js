@@ -1,7 +1,7 @@
 // The answers that are being written now. They go on while another panel is shown.
 
 import { ask } from "./answer.js";
-import { save } from "./conversations.js";
+import { find, save } from "./conversations.js";
 import { withFiles } from "./files.js";
 import { useEffect, useState } from "./html.js";
 
@@ -35,7 +35,8 @@ export async function answer(conversation) {
   let savedAt = 0;
   const keep = (message) => {
     savedAt = Date.now();
-    save({ ...conversation, messages: [...before, message], updated: savedAt });
+    const { options } = find(conversation.id) ?? conversation; // it may have been made private meanwhile
+    save({ ...conversation, options, messages: [...before, message], updated: savedAt });
   };
   keep({ ...running.message, unfinished: true }); // it stays so if the page is closed
   tell();
@@ -66,6 +67,7 @@ function body({ model, messages, options }) {
   return {
     model,
     messages: [...system, ...said],
+    ...(options.isPrivate && { prompt_cache_retention: "in_memory" }),
     ...Object.fromEntries(given.filter(([, value]) => Number.isFinite(value))),
   };
 }

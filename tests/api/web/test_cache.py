@@ -1,0 +1,51 @@
+"""The prefix cache on the page: showing, clearing and switching it, and private chats."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from playwright.sync_api import expect
+
+from meshinfer.base.errors import DeadlineExceeded
+from meshinfer_testing.backend import NODE_IDS, Script
+from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+
+
+def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
+    node = start_node()
+    node.backend.cache.fill(NODE_IDS[1])
+    node.backend.cache.failures[NODE_IDS[2]] = DeadlineExceeded("late")
+    seat = {"backup_node_id": NODE_IDS[1], "has_replica": True, "behind_tokens": 128, "standby": "ready"}
+    failover = {"model_id": "fake/tiny", "node_id": NODE_IDS[0], "pause_seconds": 1.8, "seats": [seat]}
+    losses = {"losses": {}, "lost_layers": {}, "failovers": [failover]}
+    with open_page(node) as page, page.route("**/topology/losses", lambda route: route.fulfill(json=losses)):
+        page.get_by_role("link", name="Mesh", exact=True).click()
+        expect(page.get_by_text("tiny pauses for about 1.8 s: laptop-1 is on standby")).to_be_visible()
+        clear = page.get_by_role("button", name="Clear the cache of tiny")
+        expect(clear).to_be_visible()
+        assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
+        clear.click()
+        expect(page.get_by_text("Freed 1.0 MiB on 2 nodes. laptop-2 was not reached")).to_be_visible()
+        expect(clear).to_have_count(0)
+        page.get_by_role("button", name="Switch off for all nodes").click()
+        expect(page.get_by_text("off for the mesh")).to_have_count(2)
+        page.get_by_role("button", name="Switch on for all nodes").click()
+        expect(page.get_by_text("off for the mesh")).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_a_private_chat_is_stored_nowhere(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
+    node = start_node()
+    node.backend.script = Script(answer="It is safe.")
+    with open_page(node) as page:
+        page.get_by_label("Options").click()
+        page.get_by_label("Private").check()
+        page.keyboard.press("Escape")
+        page.get_by_label("Message", exact=True).fill("my secret")
+        assert "secret" not in page.evaluate("JSON.stringify(sessionStorage)")
+        page.keyboard.press("Enter")
+        expect(page.get_by_text("It is safe.")).to_be_visible()
+        assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
+    assert [request.stores_cache for request in node.backend.requests] == [False]
