@@ -7,7 +7,7 @@ so that a newer peer can fall back to an older version.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId, WireNodeId, WirePlacementId
@@ -459,35 +459,11 @@ CACHE = "cache/1"
 
 @dataclass(frozen=True, slots=True)
 class CacheRequest:
-    """Request: apply the caller's rules, then report on the prefix cache. Gossip would bring the rules too, but unconfirmed."""
+    """Request: apply the caller's rules, which gossip brings too, but unconfirmed. Reply: `caches.privacy.CacheReport`."""
 
     rules: CacheRules
     clears: OptionalModelId | None = None
     """Also clear this model, or `ALL_MODELS`, on the called node only."""
-
-
-@dataclass(frozen=True, slots=True)
-class CachedModel:
-    """What a node stores of one model's KV caches."""
-
-    model_id: WireModelId
-    size_bytes: Count
-    blocks: Count
-    snapshots: Count
-    used_at: Annotated[float, finite(0)]
-    """Unix time."""
-
-
-@dataclass(frozen=True, slots=True)
-class CacheReport:
-    """Reply: a node's prefix cache on disk."""
-
-    state: Literal["on", "off_for_node", "off_for_mesh"]
-    max_bytes: Count
-    max_age_seconds: Annotated[float, finite(0)]
-    models: Annotated[tuple[CachedModel, ...], sized(0, 1024)]
-    freed_bytes: Count = 0
-    """By its last clear."""
 
 
 # --- errors -------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ MESSAGES = [{"role": "user", "content": f"The password is {SECRET}. " * 8}]
 @pytest.mark.slow
 def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp_path: Path) -> None:
     source = write_tiny_text(tmp_path / MODEL)
-    write_weights(source, "llama", vocab_size=272)
+    write_weights(source, "qwen3_5", vocab_size=272)
     pull(str(source), ModelStore(tmp_path / "store"), lambda _: None)
     tokens = TextModel.load(source).render_chat(MESSAGES)[20:32]
     traces = SECRET.encode(), struct.pack("<12I", *tokens), ", ".join(map(str, tokens)).encode()
@@ -46,14 +46,13 @@ def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp
         def command(name: str, *words: str) -> str:
             result = CliRunner().invoke(app, [*words, "--home", str(tmp_path / name)])
             assert result.exit_code == 0, result.output
-            print(result.output)  # SHOW
             return result.output
 
         def is_replicated() -> bool:
             replicas = get(mesh.url("ada"), "/cache")["replicas"]
             return len(replicas) == 2 and all(each["tokens"] and not each["behind_tokens"] for each in replicas)
 
-        mesh.place("ada", 2, 512, model_id=MODEL)
+        mesh.place("ada", 2, 512, {"ada": 2, "bob": 3}, model_id=MODEL)
         cached_tokens("ada")
         wait_until(is_replicated, SETTLE_SECONDS, "the replicas are up to date")
         assert command("bob", "cache").count("up to date") == 2
