@@ -2,15 +2,59 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from math import fsum, inf
 
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.cost import Seconds
 from meshinfer.planning.measured import UNMEASURED_DISK, link_rates
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
+from meshinfer.topology.card import Count
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+
+STALL_SECONDS = 1.5
+"""A transfer has stalled if no block arrives for this long, plus `SLOWER_BLOCK` times the predicted time of one. Raising it
+prolongs a failover whose source hangs; lowering it gives up transfers whose process is still starting."""
+SLOWER_BLOCK = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class CacheLag:
+    """The awaited blocks that a seat's node still lacks, and that other nodes have."""
+
+    missing_bytes: Count = 0
+    transfer_seconds: Seconds = 0.0
+    block_seconds: Seconds = 0.0
+    """The transfer of the largest one."""
+    prefill_seconds: Seconds | None = None
+    """Computing them instead. None if no session waits for them."""
+    is_settled: bool = False
+    """The node has stopped fetching for this seat, so new sessions need not ask again."""
+
+    @property
+    def is_worth_waiting(self) -> bool:
+        return self.missing_bytes > 0 and (self.prefill_seconds is None or self.transfer_seconds < self.prefill_seconds)
+
+
+@dataclass(slots=True)
+class CacheWait:
+    """Decides how long to wait for one seat's blocks. Predictions can be wrong, so the real progress counts too."""
+
+    _deadline: float = inf
+    """The earliest time at which a prefill of the rest would have ended."""
+    _missing_bytes: int = 0
+    _progressed_at: float = 0.0
+
+    def goes_on(self, lag: CacheLag, now: float) -> bool:
+        if lag.missing_bytes != self._missing_bytes:
+            self._missing_bytes, self._progressed_at = lag.missing_bytes, now
+        if lag.prefill_seconds is not None:
+            self._deadline = min(self._deadline, now + lag.prefill_seconds)
+        stalls_at = self._progressed_at + STALL_SECONDS + SLOWER_BLOCK * lag.block_seconds
+        return lag.is_worth_waiting and now < min(self._deadline, stalls_at)
 
 
 def transfer_seconds(topology: Topology, source: NodeId, target: NodeId, size_bytes: int) -> float:
