@@ -8,6 +8,8 @@ import trio
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.serving.cache_control import CacheControl
+from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.caches.seat_blocks import SeatBlocks
 from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded
 from meshinfer.serving.instances import Instance
@@ -22,6 +24,8 @@ from meshinfer.serving.this_node import ThisNode
 
 JUST_USED_SECONDS = 2.0
 """A seat counts as working for this long after a session, so that polling once a second misses no short answer."""
+CACHES_SECONDS = 40.0
+"""How long after its start a departure waits for other nodes to fetch this node's blocks. The agent's limit is 45 s."""
 
 
 class Serving(NamedTuple):
@@ -36,18 +40,20 @@ class Serving(NamedTuple):
     demand: Demand | None = None
     cache: CacheControl | None = None
     cache_sync: CacheSync | None = None
+    block_waits: BlockWaits | None = None
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
         seats = SeatService(this_node)
-        planner = PlannerService(this_node, seats)
+        cache_sync = CacheSync(this_node, lambda: seats.has_sessions)
+        waits = BlockWaits(this_node, SeatBlocks(this_node, cache_sync.exchange, seats.runners.block_format))
+        planner = PlannerService(this_node, seats, waits)
         client = PlannerClient(this_node, planner)
         seats.on_deletion = client.loads.deleted
         channels = RunnerChannels(this_node, seats.runners.channels)
-        sessions, demand = Sessions(this_node, client, channels), Demand(this_node, client, seats.sessions)
+        sessions, demand = Sessions(this_node, client, channels, waits), Demand(this_node, client, seats.sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
-        cache_sync = CacheSync(this_node, lambda: seats.has_sessions)
-        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync)
+        return cls(this_node, seats, planner, client, channels, sessions, demand, cache, cache_sync, block_waits=waits)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of an answer, or has a seat of an instance that still loads."""
@@ -65,14 +71,24 @@ class Serving(NamedTuple):
         """Accept no new work, hand this node's seats over, wait for running answers, then free the remaining seats.
 
         It waits for the answers of this node's own clients, and for all that use seats which no other node could take.
+        Meanwhile the nodes that took its layers fetch their prefix cache, and it waits for that too.
         Cancelling `patience` ends that wait: those clients get an error, and the other nodes repair the rest.
         """
         self.this_node.start_draining()
         kept: set[InstanceId] = set()
+        handed_over: list[Instance] = []
+        caches_deadline = trio.current_time() + CACHES_SECONDS
 
         async def hand_over(instance: Instance) -> None:
-            if not await self.planner_client.hand_overs.hand_over(instance):
+            if await self.planner_client.hand_overs.hand_over(instance):
+                handed_over.append(instance)
+            else:
                 kept.add(instance.instance_id)
+
+        async def hand_over_caches(old: Instance) -> None:
+            if self.block_waits is not None and (new := self.this_node.instance(old.instance_id)):
+                with trio.move_on_at(caches_deadline):
+                    await self.block_waits.for_leaving(old.placement, new.placement)
 
         try:
             with patience or trio.CancelScope() as waiting:
@@ -83,6 +99,8 @@ class Serving(NamedTuple):
                 async with trio.open_nursery() as draining:  # in parallel, to be done within the agent's limit of 45 s
                     draining.start_soon(self.seats.drain, kept, DRAIN_SECONDS)
                     draining.start_soon(self.sessions.drain)
+                    for instance in handed_over:
+                        draining.start_soon(hand_over_caches, instance)
             if waiting.cancelled_caught:
                 await self.sessions.drain(0.0)
         finally:
@@ -102,5 +120,7 @@ class Serving(NamedTuple):
             if self.cache_sync is not None:
                 nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")
+            if self.block_waits is not None:
+                nursery.start_soon(self.block_waits.own.run, name="blocks of seats")
             nursery.start_soon(self.channels.run, name="channels to runners")
             nursery.start_soon(self.sessions.run, name="sessions")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated
+from itertools import pairwise
+from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.units import GIB
 from meshinfer.base.wire_ids import WireModelId
-from meshinfer.caches.blocks import BlockName, CacheKind
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, Digest
 from meshinfer.topology.card import Count
 from meshinfer.topology.placement import EngineName, LayerIndex, Placement
 
@@ -133,3 +135,57 @@ class BlockChunkRequest:
     kind: CacheKind
     part: BlockPart
     offset: Count
+
+
+AWAIT_BLOCKS = "await-blocks/1"
+MAX_AWAITED_BLOCKS = 6144
+"""786,432 tokens, in 209 KB. Later blocks of a conversation are not waited for."""
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """Names the blocks of a session's input without its tokens, which would not fit into a message."""
+
+    tokens: Count
+    digests: Annotated[tuple[Digest, ...], sized(0, MAX_AWAITED_BLOCKS)]
+    """Of its full blocks."""
+
+    @classmethod
+    def of(cls, token_ids: Sequence[int]) -> Conversation:
+        full = min(len(token_ids) // BLOCK_TOKENS, MAX_AWAITED_BLOCKS)
+        chain = BlockNames(token_ids).chain(full * BLOCK_TOKENS) if full else ()
+        return cls(len(token_ids), tuple(name.digest for name in chain))
+
+    def full_blocks(self) -> Iterator[BlockName]:
+        for index, (parent, digest) in enumerate(pairwise((b"", *self.digests)), 1):
+            yield BlockName(index * BLOCK_TOKENS, digest, parent)
+
+    def may_have(self, name: BlockName) -> bool:
+        """Whether the block is one of this input. Of a partial block, only its parent can be compared."""
+        index = name.start // BLOCK_TOKENS
+        if name.end > self.tokens or index > len(self.digests):
+            return False
+        if name.end % BLOCK_TOKENS == 0:
+            return index < len(self.digests) and name.digest == self.digests[index]
+        return index > 0 and name.parent == self.digests[index - 1]
+
+
+Awaited = Literal["prompt", "resumed", "running", "all"]
+"""
+prompt    the conversation of a new session
+resumed   that of an interrupted one. Its old seats have written blocks until a moment ago
+running   the conversations in use: the planner is about to end their epoch
+all       all conversations: the caller is about to leave
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitBlocks:
+    """Request, a long poll: fetch these blocks for your seat at full speed. The reply is a `planning.restore.CacheLag`."""
+
+    placement: Placement
+    """It need not be leased yet."""
+    seat_index: Count
+    awaited: Awaited
+    conversation: Conversation | None = None
+    """For `prompt` and `resumed`."""

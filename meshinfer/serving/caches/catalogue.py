@@ -110,6 +110,9 @@ class Catalogue:
         self.used_at, self.tokens = -math.inf, 0
         """The time and the length of the latest conversation."""
 
+    def __iter__(self) -> Iterator[Key]:
+        return iter(self._known)
+
     def __contains__(self, key: Key) -> bool:
         return key in self._known
 

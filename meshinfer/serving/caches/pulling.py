@@ -88,16 +88,15 @@ class Pull:
             store.touch(use.kind, use.names, used_at=use.used_at)
         return found
 
-    def wants_from(self, node_id: NodeId) -> bool:
-        return any(want.node_id == node_id for want in self.wants)
-
-    async def fetch_batch(self, node_id: NodeId, network_share: float) -> bool:
+    async def fetch_batch(self, node_id: NodeId, network_share: float, among: Iterable[Want] | None = None) -> bool:
         """Fetch the next blocks that a node has. False if this node's store refuses them; all others are then given up too.
+
+        `among` limits the batch to some of `wants`.
 
         Raises:
             MeshinferError: the node sends none.
         """
-        wants = _next_batch(want for want in self.wants if want.node_id == node_id)
+        wants = _next_batch(want for want in among or self.wants if want.node_id == node_id)
         batch = Batch(wants[0].kind, tuple(want.block for want in wants), self.cleared_at)
         outcomes = await self._exchange.fetch(node_id, batch, network_share)
         settled: set[BlockPart] = set()

@@ -46,9 +46,10 @@ from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.repair import uses_any
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import AHEAD, Instance, report_of
+from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
-    WARM_STATES,
     Candidates,
     NextPlacements,
     satisfies,
@@ -98,10 +99,11 @@ class _OldEpochLost(NoRoom):
 class PlannerService:
     """The planner's side: places, repairs and deletes instances for every node that asks."""
 
-    def __init__(self, this_node: ThisNode, seats: SeatService) -> None:
+    def __init__(self, this_node: ThisNode, seats: SeatService, waits: BlockWaits | None = None) -> None:
         self._this_node = this_node
         self._seats = seats
         self._calls = SeatCalls(this_node, seats)
+        self._ahead = LoadingAhead(this_node, self._calls, waits)
         self._candidates = NextPlacements(this_node)
         self._planning = Locks[ModelId]()
         """Serialises the placement of each model."""
@@ -245,8 +247,10 @@ class PlannerService:
         fixed = _fixed_if(instance.placement.is_fixed, candidates)
         return await self._place_best(instance.instance_id, epoch, fixed, is_repair=True, still_serving=instance)
 
-    async def move(self, instance: Instance, plans: Sequence[Plan]) -> Placed:
+    async def move(self, instance: Instance, plans: Sequence[Plan], transfer_seconds: float = 0.0) -> Placed:
         """Place the next epoch of a working instance as the first of `plans` that its nodes accept.
+
+        The old epoch serves meanwhile, for up to twice the predicted `transfer_seconds` of files and caches longer than usual.
 
         Raises:
             NoRoom: none is accepted, or the instance has changed meanwhile. Refused: it was deleted or broke.
@@ -257,8 +261,10 @@ class PlannerService:
             is_same = self._this_node.instance(instance.instance_id, instance.epoch) and not self.is_deleted(instance)
             return [each for each in plans if is_same and silent.isdisjoint(each.placement.node_ids)], ()
 
-        epoch = instance.epoch + 1
-        return await self._place_best(instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance)
+        epoch, seconds = instance.epoch + 1, LOAD_AHEAD_SECONDS + 2 * transfer_seconds
+        return await self._place_best(
+            instance.instance_id, epoch, candidates, is_repair=True, still_serving=instance, ahead_seconds=seconds
+        )
 
     async def release(self, superseded: Instance) -> None:
         """Free the seats of an epoch that a newer one has replaced. Its responses then continue in the newer one."""
@@ -372,6 +378,7 @@ class PlannerService:
         *,
         is_repair: bool,
         still_serving: Instance | None = None,
+        ahead_seconds: float = LOAD_AHEAD_SECONDS,
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
@@ -391,6 +398,7 @@ class PlannerService:
             candidates: returns candidates and refusals without the given silent nodes.
             is_repair: if a repair fails, the layers that it has loaded or taken over are kept for the next one.
             still_serving: the present epoch, if it still works. New seats are loaded before it is replaced.
+            ahead_seconds: time limit for that.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
@@ -414,7 +422,7 @@ class PlannerService:
             for candidate in plans:
                 tried = Tried("", epoch)
                 if still_serving:
-                    tried = await self._load_ahead(still_serving, epoch, candidate, begun_epoch)
+                    tried = await self._ahead.prepare(still_serving, epoch, candidate, begun_epoch, ahead_seconds)
                 if tried.succeeded:
                     tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair)
                 if tried.succeeded:
@@ -438,54 +446,6 @@ class PlannerService:
             log.debug("instance %s: a candidate could not be leased: %s", instance_id, why)
         more = f" ({len(failures) - 1} other placements failed too)" if failures[1:] else ""
         raise error(f"the nodes do not accept their layers: {failures[0][:500]}{more}", do="try again in a moment")
-
-    async def _load_ahead(self, old: Instance, epoch: int, candidate: Plan, begun_epoch: int) -> Tried:
-        """Load the seats of `candidate` that `old` does not have, while `old` still serves.
-
-        This does nothing if a node of `old` would have to load other layers: it has memory for only one of the two.
-
-        Raises:
-            Refused: `old` broke or was replaced meanwhile. The layers loaded so far are kept for its repair.
-        """
-        placement = candidate.placement
-        seats = [index for index, seat in enumerate(placement.seats) if seat not in old.placement.seats]
-        nodes = {placement.seats[index].node_id for index in seats}
-        if not nodes.isdisjoint(old.placement.node_ids):
-            return Tried("", epoch)
-        placed = Placed(old.instance_id, AHEAD, placement)
-        _, tried = await self._calls.lease_all(old.instance_id, AHEAD, candidate, begun_epoch, seats)
-        if tried.succeeded:
-            tried = await self._calls.commit_all(placed, nodes)
-        if tried.succeeded:
-            with trio.move_on_after(LOAD_AHEAD_SECONDS):
-                tried = await self._wait_loaded_ahead(old, placed, seats)
-        if not tried.succeeded:
-            ref = SeatRef(old.instance_id, AHEAD, placement.placement_id, "its loading failed")
-            await self._calls.tell_all(nodes - tried.silent, RELEASE, ref)
-        return replace(tried, epoch=epoch, is_committed=False, deletion=None)
-
-    async def _wait_loaded_ahead(self, old: Instance, placed: Placed, seats: Sequence[int]) -> Tried:
-        """Wait until the layers of `seats` are in memory, or one of them cannot be loaded."""
-        placement = placed.placement
-        watch = self._this_node.mesh.changes()
-        while True:
-            topology = self._this_node.mesh.topology()
-            reports = [report_of(topology, old.instance_id, AHEAD, placement, index) for index in seats]
-            if all(report is not None and report.state in WARM_STATES for report in reports):
-                return Tried("", AHEAD)
-            for index, report in zip(seats, reports, strict=True):
-                node = placement.seats[index].node_id
-                if node not in topology.by_id:
-                    return Tried(f"{self._this_node.called(node)} is gone", AHEAD, frozenset((node,)))
-                if report is not None and report.state == "failed":
-                    return Tried(f"{self._this_node.called(node)}: {report.error}", AHEAD)
-            same = self._this_node.instance(old.instance_id, old.epoch)
-            if not same or same.state == "broken":
-                raise Refused(
-                    f"instance {old.instance_id} broke, or was replaced or deleted, while its seats were handed over",
-                    do="nothing: a repair leaves this node out",
-                )
-            await watch.changed()
 
     async def _try(
         self, instance_id: InstanceId, epoch: int, candidate: Plan, begun_epoch: int, is_repair: bool

@@ -4,7 +4,8 @@ Nodes correct their cards by what their runners measure (`serving.machine.thrott
 elected planner predicts it again from these cards and compares it with the best other placement. It moves the instance when
 
 - that placement is `LEAST_GAIN` times as fast, both by the prediction and by the steps that the runners report, and
-- sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem.
+- sessions have lost more time by staying than the move takes. This is the rule of the ski-rental problem. The cost includes
+  the KV caches of the running sessions: their transfer, or their prefill if that is faster or the only way.
 
 The move is a new epoch, as in a hand-over, so running responses continue. A placement that a user chose stays.
 """
@@ -21,6 +22,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.downloads import fetches
 from meshinfer.planning.engine_choice import is_measured
 from meshinfer.planning.engines import MLX_ALONE
@@ -29,6 +31,7 @@ from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.repair import uses_any
+from meshinfer.planning.restore import cache_move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.next_placements import NextPlacements, loaded_ahead, with_memory_of
@@ -42,11 +45,12 @@ LOOK_SECONDS = 2.0
 LEAST_GAIN = 1.5
 """Probes of equal machines differ by a factor of up to 1.3. Raising it prevents moves that would only rebalance layers."""
 MOVE_SECONDS = 10.0
-"""Cost of a move besides fetching files: loading layers, and the prefill of running sessions. It doubles with each move."""
+"""Cost of a move besides bringing files and KV caches: loading layers, and the pause. It doubles with each move."""
 CALM_SECONDS = 3600.0
 """Moves that are this old no longer raise the cost of the next one."""
 PLAN_SECONDS = 20.0
-"""Interval between plans for an instance that has no faster placement, unless the speed of one of its nodes changes."""
+"""Interval between plans for an instance that has no faster placement, unless the speed of one of its nodes changes,
+or a node joins or has measured itself."""
 
 
 @dataclass(slots=True)
@@ -84,6 +88,7 @@ class _Faster:
     plans: Sequence[Plan]
     gain: float
     fetch_seconds: float
+    """For its files and the KV caches of the running sessions."""
 
 
 class SlowPlacements:
@@ -127,7 +132,8 @@ class SlowPlacements:
     async def _evaluate(self, instance: Instance) -> None:
         now, cards = trio.current_time(), self._this_node.mesh.topology().by_id
         own = (cards[node] for node in instance.placement.node_ids if node in cards)
-        speeds = [(card.speeds, card.devices, card.slowdown) for card in own]
+        measured = {card.node_id for card in cards.values() if card.speeds}
+        speeds = measured, [(card.speeds, card.devices, card.slowdown) for card in own]
         before, planned_at = self._found_best.get(instance.instance_id, (None, now))
         if speeds == before and now < planned_at + PLAN_SECONDS:
             return
@@ -138,7 +144,7 @@ class SlowPlacements:
             return
         del self._found_best[instance.instance_id]
         if patience.lose(LOOK_SECONDS, faster.gain, faster.fetch_seconds, now):
-            placed = await self._planner.move(instance, faster.plans)
+            placed = await self._planner.move(instance, faster.plans, faster.fetch_seconds)
             where = ", ".join(map(self._this_node.called, placed.placement.node_ids))
             log.info("%s moves to %s: that is %.1f times as fast", instance.placement.model_id, where, faster.gain)
             await self._end_old_epoch(instance, placed.epoch)
@@ -182,6 +188,14 @@ class SlowPlacements:
         clear = [(each, times) for each, times in gains if times >= LEAST_GAIN]
         if not clear:
             return None
-        best, times = clear[0]
-        fetch_seconds = max((each.seconds for each in fetches(card, best.placement, topology)), default=0.0)
-        return _Faster([each for each, _ in clear], times, fetch_seconds)
+        tokens = max((report.cached_tokens for report in instance.reports if report), default=0)
+
+        def fetch_seconds(plan: Plan) -> float:
+            files = max((each.seconds for each in fetches(card, plan.placement, topology)), default=0.0)
+            return files + cache_move_seconds(placement, plan.placement, topology, card, tokens)
+
+        # Of nearly equal placements, the one whose nodes have most of the files and caches wins.
+        first = clear[0][0].objective_seconds
+        equal = (each for each in clear if not worth_moving(each[0].objective_seconds, first))
+        best, times = min(equal, key=lambda each: fetch_seconds(each[0]) // MOVE_SECONDS)
+        return _Faster([best, *(each for each, _ in clear if each is not best)], times, fetch_seconds(best))

@@ -18,12 +18,14 @@ import logging
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 import trio
 
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, NoRoom, PeerLost, QueueFull
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.instance_choice import Begun, WarmInstances
@@ -60,6 +62,7 @@ class Answering:
     warm_instances: WarmInstances
     progressed: Callable[[], None] = lambda: None
     """Called for each sign of progress: of this request, or of those that it waits for."""
+    waits: BlockWaits | None = None
 
     def __post_init__(self) -> None:
         self.attempts = Attempts(self.request)
@@ -185,6 +188,7 @@ class Answering:
         token_log, emitted = attempts.log, len(attempts.log.emitted)
         tokens = min(attempts.tokens, instance.placement.pool_tokens)
         token_log.continue_on(instance.placement)
+        await self._await_blocks(instance)
         token_log.instance = instance
         channels = await self.channels.get(instance)
         session = OpenSession(
@@ -220,6 +224,15 @@ class Answering:
             return False
         await self.events.send(Finished(reason, instance.placement.node_ids))
         return True
+
+    async def _await_blocks(self, instance: Instance) -> None:
+        """Wait while its seats fetch this conversation's KV cache from other nodes, if that is faster than computing it."""
+        request, token_log = self.request, self.attempts.log
+        if self.waits is not None and request.shares_caches and request.stores_cache:
+            waiting = partial(self._waiting, Waiting("repairing" if self.attempts.is_interrupted else "prefill", 0.0))
+            await self.waits.for_session(
+                instance, (*request.prompt_ids, *token_log.emitted), token_log.instance, waiting
+            )
 
     def _stores_cache(self) -> bool:
         """Whether the client and this node allow the KV cache on disks. A failover must not undo a clear."""

@@ -15,6 +15,7 @@ import trio
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NodeLeaving, NoRoom
 from meshinfer.base.ids import SessionId
 from meshinfer.base.polling import wait_until
+from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
@@ -41,10 +42,13 @@ _ASK_ANOTHER_NODE = "try again at another node"
 class Sessions:
     """All requests that entered the mesh through this node."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels) -> None:
+    def __init__(
+        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, waits: BlockWaits | None = None
+    ) -> None:
         self._this_node = this_node
         self._planner = planner
         self._channels = channels
+        self._waits = waits
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._warm_instances = WarmInstances()
@@ -141,7 +145,14 @@ class Sessions:
         try:
             with scope, total, stall:
                 await Answering(
-                    request, events, self._this_node, self._planner, self._channels, self._warm_instances, progressed
+                    request,
+                    events,
+                    self._this_node,
+                    self._planner,
+                    self._channels,
+                    self._warm_instances,
+                    progressed,
+                    self._waits,
                 ).run()
             if total.cancelled_caught:
                 error = DeadlineExceeded(

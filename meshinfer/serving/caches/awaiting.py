@@ -1,0 +1,120 @@
+"""Waits until the nodes of seats have fetched blocks (`serving.caches.seat_blocks`).
+
+An origin waits before it opens a session, a planner before it ends a working epoch, and a node before it leaves.
+`planning.restore.CacheWait` decides for how long. A failure only ends the wait: what is missing is computed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.polling import wait_until
+from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.planning.restore import CacheLag, CacheWait
+from meshinfer.serving.caches.seat_blocks import POLL_SECONDS, REFRESH_SECONDS, SeatBlocks
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, Awaited, Conversation
+from meshinfer.wire.codec import decode, encode
+
+log = logging.getLogger(__name__)
+
+CALL_SECONDS = REFRESH_SECONDS + POLL_SECONDS + 1.0
+CALLS_AT_ONCE = 4
+"""Long polls to one node. They take some of its 16 slots for this node's calls."""
+SILENCE_POLL_SECONDS = 0.1
+
+
+class BlockWaits:
+    """This node's waits. `own` serves those for its own seats."""
+
+    def __init__(self, this_node: ThisNode, own: SeatBlocks) -> None:
+        self._node, self.own = this_node, own
+        self._slots = defaultdict[NodeId, trio.Semaphore](lambda: trio.Semaphore(CALLS_AT_ONCE))
+        self._settled: dict[InstanceId, tuple[int, set[int]]] = {}
+        """For each instance, an epoch and those of its seats that fetch nothing any more."""
+
+    async def for_session(
+        self, instance: Instance, token_ids: Sequence[int], before: Instance | None, waiting: Callable[[], None]
+    ) -> None:
+        """Wait for the blocks of a session that is about to open. `before` is the instance that it ran on, if any."""
+        if len(token_ids) <= BLOCK_TOKENS:
+            return
+        epoch, settled = self._settled.get(instance.instance_id, (None, set[int]()))
+        if epoch != instance.epoch:
+            present = {each.instance_id for each in self._node.instances()}
+            self._settled = {key: each for key, each in self._settled.items() if key in present}
+            _, settled = self._settled[instance.instance_id] = instance.epoch, set[int]()
+        placement = instance.placement
+        seats = _new_seats(before.placement, placement) if before else set(range(len(placement.seats))) - settled
+        if seats:
+            awaited: Awaited = "resumed" if before else "prompt"
+            settled |= await self._wait(placement, seats, awaited, Conversation.of(token_ids), waiting)
+
+    async def for_move(self, old: Placement, new: Placement) -> None:
+        """Wait until the new seats of `new` have the conversations in use, while `old` still serves."""
+        await self._wait(new, _new_seats(old, new), "running")
+
+    async def for_leaving(self, old: Placement, new: Placement) -> None:
+        """Wait until the seats of `new` that took over this node's layers have all conversations."""
+        own = [seat for seat in old.seats if seat.node_id == self._node.node_id]
+        heirs = (i for i, seat in enumerate(new.seats) if any(seat.start < s.end and s.start < seat.end for s in own))
+        if self._node.own_card().stores_cache:
+            await self._wait(new, heirs, "all")
+
+    async def _wait(
+        self,
+        placement: Placement,
+        seats: Iterable[int],
+        awaited: Awaited,
+        conversation: Conversation | None = None,
+        waiting: Callable[[], None] = lambda: None,
+    ) -> set[int]:
+        """Returns the seats that fetch nothing any more."""
+        settled, cards = set[int](), self._node.mesh.topology().by_id
+
+        async def wait_for(index: int) -> None:
+            ask, wait = AwaitBlocks(placement, index, awaited, conversation), CacheWait()
+            while wait.goes_on(lag := await self._ask(ask), trio.current_time()):
+                waiting()
+            if lag.is_settled:
+                settled.add(index)
+
+        async with trio.open_nursery() as nursery:
+            for index in sorted(seats):
+                if (card := cards.get(placement.seats[index].node_id)) and card.stores_cache:
+                    nursery.start_soon(wait_for, index)
+        return settled
+
+    async def _ask(self, ask: AwaitBlocks) -> CacheLag:
+        """One long poll. It ends early if the node falls silent."""
+        node_id, mesh, lag = ask.placement.seats[ask.seat_index].node_id, self._node.mesh, CacheLag()
+
+        async def call(scope: trio.CancelScope) -> None:
+            nonlocal lag
+            try:
+                if node_id == self._node.node_id:
+                    lag = await self.own.hurry(ask)
+                else:
+                    async with self._slots[node_id]:
+                        lag = decode(CacheLag, await mesh.call(node_id, AWAIT_BLOCKS, encode(ask), CALL_SECONDS))
+            except MeshinferError as error:
+                log.info("not waiting for the cached blocks of %s: %s", self._node.called(node_id), error)
+            scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call, nursery.cancel_scope)
+            await wait_until(lambda: node_id in mesh.doubtful() | mesh.out_of_reach(), SILENCE_POLL_SECONDS)
+            nursery.cancel_scope.cancel()
+        return lag
+
+
+def _new_seats(old: Placement, new: Placement) -> set[int]:
+    return {index for index, seat in enumerate(new.seats) if seat not in old.seats}

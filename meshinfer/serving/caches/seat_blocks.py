@@ -1,0 +1,207 @@
+"""Brings a seat's node the blocks of its layers, whatever gave it the seat: a repair, a hand-over, growth, a move or a restart.
+
+    the seat loads            the conversations in use are fetched at full speed; if it loads ahead, in the background
+    another node awaits some  these go first, at full speed (`serving.caches.awaiting`)
+    the seat is ready         the rest follows in the background
+
+A seat never waits for blocks. Only a session does, for its own.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import dropwhile, takewhile
+
+import trio
+
+from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import NodeId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.caches.blocks import BLOCK_TOKENS, CacheKind
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.restore import CacheLag, prefill_seconds, transfer_seconds
+from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, Key, Want
+from meshinfer.serving.caches.exchange import BlockExchange
+from meshinfer.serving.caches.seat_pull import SeatPull, sources_of
+from meshinfer.serving.instances import AHEAD
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.card import SeatReport
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, CacheScope, Conversation
+from meshinfer.wire.codec import decode, encode
+
+LOOK_SECONDS = 1.0
+"""How often a seat that is not ready yet lists its sources' new blocks."""
+POLL_SECONDS = 0.5
+"""The length of a long poll. Raising it delays the detection of a stalled transfer."""
+REFRESH_SECONDS = 3.0
+"""Time limit for listing and comparing before a reply. What is not known by then is not waited for."""
+FOLLOW_SECONDS = 10.0
+"""How long a pull follows its sources after its seat became ready, or after a call. The old epoch writes blocks until it ends."""
+RUNNING_SECONDS = 60.0
+"""A conversation counts as in use if its latest block is at most this much older than the latest of all."""
+
+
+@dataclass(slots=True)
+class _Job:
+    pull: SeatPull
+    follows_until: float
+
+
+class SeatBlocks:
+    """The pulls of this node's seats; `run` starts them. `block_format` is `SeatRunners.block_format`."""
+
+    def __init__(
+        self, this_node: ThisNode, exchange: BlockExchange, block_format: Callable[[Placement, int], str | None]
+    ) -> None:
+        self._node, self._exchange, self._block_format = this_node, exchange, block_format
+        self._jobs: dict[CacheScope, _Job] = {}
+        self._settled: dict[CacheScope, set[NodeId]] = {}
+        """Seats whose pull has ended, with its sources. A further node, as after a restart, starts another."""
+        self._nursery: trio.Nursery | None = None
+        this_node.transport.serve(AWAIT_BLOCKS, self._on_await)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as self._nursery:
+            while True:
+                await sleep_to_tick(LOOK_SECONDS)
+                self._look()
+
+    def _look(self) -> None:
+        now, seats = trio.current_time(), self._own_seats()
+        self._settled = {scope: sources for scope, sources in self._settled.items() if scope in seats}
+        for scope, (placement, report) in seats.items():
+            is_new = scope not in self._jobs and not self._is_settled(scope)
+            if is_new or report.state not in {"ready", "cut"}:
+                pull = self._follow(placement, report.seat_index)
+                if report.epoch != AHEAD and report.state != "ready":  # no token can be delayed
+                    pull.hurry(want.key for want in _running(pull))
+        for scope, job in list(self._jobs.items()):
+            if now >= job.follows_until and (job.pull.is_done or scope not in seats):
+                self._jobs.pop(scope).pull.stop()
+                self._settled[scope] = {*sources_of(self._node, self._exchange, scope)}
+            elif now < job.follows_until or job.pull.has_unlisted_sources:
+                job.pull.refresh()
+
+    def _own_seats(self) -> dict[CacheScope, tuple[Placement, SeatReport]]:
+        card = self._node.own_card()
+        placements = {each.placement_id: each for each in card.placements}
+        reports = (each for each in card.seats if card.stores_cache and not card.draining and each.state != "failed")
+        seats = ((placements[each.placement_id], each) for each in reports)
+        return {CacheScope.of_seat(placement, each.seat_index): (placement, each) for placement, each in seats}
+
+    def _is_settled(self, scope: CacheScope) -> bool:
+        return scope in self._settled and self._settled[scope] >= {*sources_of(self._node, self._exchange, scope)}
+
+    def _follow(self, placement: Placement, seat_index: int) -> SeatPull:
+        assert self._nursery is not None
+        scope, block_format = (
+            CacheScope.of_seat(placement, seat_index),
+            partial(self._block_format, placement, seat_index),
+        )
+        if scope not in self._jobs:
+            self._settled.pop(scope, None)
+            self._jobs[scope] = _Job(SeatPull(self._node, self._exchange, scope, block_format, self._nursery), 0.0)
+        job = self._jobs[scope]
+        job.pull.block_format, job.follows_until = block_format, trio.current_time() + FOLLOW_SECONDS
+        return job.pull
+
+    async def _on_await(self, _peer: NodeId, payload: bytes) -> bytes:
+        return encode(await self.hurry(decode(AwaitBlocks, payload)))
+
+    async def hurry(self, ask: AwaitBlocks) -> CacheLag:
+        """Fetch the awaited blocks first, if that is faster than computing them. Returns within about `POLL_SECONDS`.
+
+        Raises:
+            BadInput: the seat is not this node's. UnknownModel, PeerLost: the model's card is not available.
+        """
+        placement, index = ask.placement, ask.seat_index
+        placement.validate()
+        if index >= len(placement.seats) or placement.seats[index].node_id != self._node.node_id:
+            raise BadInput(f"seat {index} of placement {placement.placement_id} is not this node's")
+        scope, own = CacheScope.of_seat(placement, index), self._node.own_card()
+        is_off = self._nursery is None or not own.stores_cache or own.draining
+        if is_off or (ask.awaited == "prompt" and self._is_settled(scope)):
+            return CacheLag(is_settled=True)
+        card, stored_tokens = (await self._node.model_cards.get(placement.model_id)).card, 0
+        if ask.conversation is not None:
+            if not (block_format := self._block_format(placement, index)):
+                return CacheLag()
+            kind = CacheKind(scope.model_id, scope.model_digest, scope.engine, block_format, scope.rank, scope.ranks)
+            stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, ask.conversation))
+            if stored_tokens == BLOCK_TOKENS * len(ask.conversation.digests) and not card.needs_snapshots:
+                return CacheLag()
+        # New sessions must not keep a pull from settling.
+        pull = (
+            self._jobs[scope].pull
+            if ask.awaited == "prompt" and scope in self._jobs
+            else self._follow(placement, index)
+        )
+        with trio.move_on_after(REFRESH_SECONDS):
+            await pull.refresh().wait()
+        keys = self._awaited(ask, pull, card)
+        lag = await self._lag(ask, pull, keys, card, stored_tokens)
+        if not lag.is_worth_waiting:
+            return lag
+        pull.hurry(keys)
+        with trio.move_on_after(POLL_SECONDS):
+            await pull.wait_for(keys)
+        return await self._lag(ask, pull, keys, card, stored_tokens)
+
+    def _stored_tokens(self, kind: CacheKind, scope: CacheScope, conversation: Conversation) -> int:
+        has = partial(self._node.block_store.has, kind, layers=scope.layers)
+        return BLOCK_TOKENS * sum(1 for _ in takewhile(has, conversation.full_blocks()))
+
+    @staticmethod
+    def _awaited(ask: AwaitBlocks, pull: SeatPull, card: ModelCard) -> set[Key]:
+        if ask.conversation is None:
+            return {want.key for want in (pull.wants if ask.awaited == "all" else _running(pull))}
+        chain = sorted(
+            (key for key in pull.listed if ask.conversation.may_have(key.name)), key=lambda key: key.name.end
+        )
+        full = [key for key in chain if not key.name.with_state and key.name.end % BLOCK_TOKENS == 0]
+        if not card.needs_snapshots:
+            reach = full[-1].name.end if full else 0
+            return {*full, *[key for key in chain if key.name.end > reach][-1:]}
+        snapshots = [key for key in chain if key.name.with_state][-SNAPSHOTS_IN_SERIES:]
+        reach = snapshots[-1].name.start if snapshots else 0
+        return {*snapshots, *(key for key in full if key.name.end <= reach)}
+
+    async def _lag(
+        self, ask: AwaitBlocks, pull: SeatPull, keys: set[Key], card: ModelCard, stored_tokens: int
+    ) -> CacheLag:
+        if not (wants := [want for want in pull.wants if want.key in keys]):
+            return CacheLag()
+        scope = CacheScope.of_seat(ask.placement, ask.seat_index)
+        if ask.conversation and not await self._node.in_thread(partial(self._continues, wants, scope, stored_tokens)):
+            return CacheLag()
+        missing: list[Want] = await self._node.in_thread(lambda: list(dropwhile(pull.is_stored, wants)))
+        topology, sizes = self._node.mesh.topology(), Counter[NodeId]()
+        for want in missing:
+            sizes[want.node_id] += want.size_bytes
+        if not missing or not topology.by_id.keys() >= {*sizes, *ask.placement.node_ids}:
+            return CacheLag()
+        seconds = sum(transfer_seconds(topology, source, self._node.node_id, size) for source, size in sizes.items())
+        largest = max(missing, key=lambda want: want.size_bytes)
+        block_seconds = transfer_seconds(topology, largest.node_id, self._node.node_id, largest.size_bytes)
+        tokens = pull.behind_tokens(missing)
+        end = max(want.key.name.end for want in missing)
+        if ask.conversation:
+            tokens = min(end, max(tokens, end - min(want.key.name.start for want in missing)))
+        prefill = prefill_seconds(ask.placement, topology, card, max(0, end - tokens), max(end, tokens))
+        return CacheLag(sizes.total(), seconds, block_seconds, None if ask.awaited == "all" else prefill)
+
+    def _continues(self, wants: Sequence[Want], scope: CacheScope, stored_tokens: int) -> bool:
+        """Whether the first wanted block continues what is stored, in all layers. Blocks after a gap restore nothing."""
+        first = min(wants, key=lambda want: want.key.name.end).key
+        offered = {layer for want in wants if want.key == first for layer in want.block.part.layers}
+        others = (range(layer, layer + 1) for layer in scope.layers if layer not in offered)
+        has = self._node.block_store.has
+        return first.name.start <= stored_tokens and all(has(*first, layers) for layers in others)
+
+
+def _running(pull: SeatPull) -> list[Want]:
+    return [want for want in pull.wants if want.block.used_at >= pull.used_at - RUNNING_SECONDS]

@@ -1,0 +1,222 @@
+"""Fetches the blocks that one seat of this node lacks, from all nodes that have some.
+
+Awaited blocks come first and at full speed. The others follow in the background, the latest conversation first.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
+from meshinfer.serving.caches.catalogue import Key, Want
+from meshinfer.serving.caches.exchange import BlockExchange
+from meshinfer.serving.caches.pulling import Pull
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.blocks import MAX_LISTED, CacheScope, Cursor
+
+log = logging.getLogger(__name__)
+
+MOST_SOURCES = 12
+"""Nodes that are asked. In a larger mesh, those that run or replicate the model go first, then those with its files."""
+LIST_SECONDS = 1.0
+"""Time limit for one page of a source's list. Raising it lets a frozen node prolong a failover."""
+REST_SECONDS = 5.0
+"""How long a source is left out after a failure."""
+MOST_FAILURES = 3
+"""After this many, a source is given up."""
+AWAITED_SECONDS = 2.0
+"""How long blocks count as awaited after the latest call for them."""
+
+
+def sources_of(this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> list[NodeId]:
+    """The nodes that may have blocks for a seat. Cards do not say which blocks a node has."""
+    silent = this_node.mesh.doubtful() | this_node.mesh.out_of_reach() | {this_node.node_id}
+    ranked: list[tuple[bool, bool, NodeId]] = []
+    for card in this_node.mesh.topology().nodes:
+        if card.stores_cache and card.node_id not in silent:
+            runs = any(each.model_id == scope.model_id for each in (*card.placements, *(card.backups or ())))
+            stores = any(each.model_id == scope.model_id for each in (*card.models, *card.parts, *card.rank_parts))
+            ranked.append((not (runs or card.draining), not stores, card.node_id))
+    return [node_id for *_, node_id in sorted(ranked) if exchange.may_fetch_from(node_id)][:MOST_SOURCES]
+
+
+class SeatPull:
+    """One `Pull` from several sources. Its tasks run in `nursery`, until `stop`.
+
+    `block_format` returns the format that the seat's runner can use, or None until it has loaded its layers.
+    """
+
+    def __init__(
+        self,
+        this_node: ThisNode,
+        exchange: BlockExchange,
+        scope: CacheScope,
+        block_format: Callable[[], str | None],
+        nursery: trio.Nursery,
+    ) -> None:
+        self._node, self._exchange, self._scope, self._nursery = this_node, exchange, scope, nursery
+        self.block_format = block_format
+        self._pull: Pull | None = None
+        self._cursors: dict[NodeId, Cursor] = {}
+        """The sources of `_pull`."""
+        self._failures: Counter[NodeId] = Counter()
+        self._rests_until: dict[NodeId, float] = {}
+        self._awaited_until: dict[Key, float] = {}
+        self._fetching: set[NodeId] = set()
+        self._background: dict[NodeId, trio.CancelScope] = {}
+        """The transfers that give way to awaited blocks."""
+        self._next_refresh: trio.Event | None = None
+        self._refreshing = trio.Lock()
+        self._changed = trio.Event()
+        self._tasks: set[trio.CancelScope] = set()
+        self._is_stopped = False
+
+    @property
+    def wants(self) -> list[Want]:
+        """What is still to be fetched, in its order."""
+        usable = self.block_format()
+        return [want for want in self._pull.wants if usable in {None, want.kind.format}] if self._pull else []
+
+    @property
+    def listed(self) -> list[Key]:
+        """The usable blocks that the sources have, also those that are here already."""
+        usable = self.block_format()
+        return [key for key in self._pull.catalogue if usable in {None, key.kind.format}] if self._pull else []
+
+    @property
+    def used_at(self) -> float:
+        """The latest use of a listed conversation."""
+        return self._pull.catalogue.used_at if self._pull else -math.inf
+
+    def behind_tokens(self, wants: Iterable[Want]) -> int:
+        return self._pull.catalogue.behind_tokens(wants) if self._pull else 0
+
+    @property
+    def has_unlisted_sources(self) -> bool:
+        """Whether a source has appeared or vanished since the last `refresh`, or has failed and gets another try."""
+        return self._pull is None or self._cursors.keys() != {*self._sources()}
+
+    @property
+    def is_done(self) -> bool:
+        return not self._tasks and not self.has_unlisted_sources
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        for scope in self._tasks:
+            scope.cancel()
+
+    def refresh(self) -> trio.Event:
+        """List what is new at the sources, and fetch it. The event is set when `wants` has it."""
+        if self._next_refresh is None:
+            self._next_refresh = trio.Event()
+            self._start(partial(self._refresh, self._next_refresh))
+        return self._next_refresh
+
+    def hurry(self, keys: Iterable[Key]) -> None:
+        """Fetch these blocks first and at full speed, for `AWAITED_SECONDS`."""
+        now = trio.current_time()
+        self._awaited_until = {key: until for key, until in self._awaited_until.items() if until > now}
+        self._awaited_until |= dict.fromkeys(keys, now + AWAITED_SECONDS)
+        if any(map(self._is_awaited, self.wants)):
+            for scope in self._background.values():
+                scope.cancel()
+        self._notify()
+
+    async def wait_for(self, keys: Collection[Key]) -> None:
+        """Return when none of these blocks is wanted any more: each has arrived or was given up."""
+        while any(want.key in keys for want in self.wants):
+            await self._changed.wait()
+
+    async def _refresh(self, done: trio.Event) -> None:
+        async with self._refreshing:
+            self._next_refresh, now = None, trio.current_time()
+            sources = [node_id for node_id in self._sources() if self._rests_until.get(node_id, now) <= now]
+            cleared_at = await self._node.in_thread(partial(self._node.block_store.cleared_at, self._scope.model_id))
+            pull, cursors = self._pull, self._cursors
+            # Without one of its sources a pull begins again, because another source may have the same blocks.
+            if pull is None or pull.cleared_at != cleared_at or not cursors.keys() <= {*sources}:
+                pull, cursors = await Pull.begin(self._node, self._exchange, self._scope), {}
+
+            async def list_from(node_id: NodeId) -> None:
+                try:
+                    cursors[node_id] = await pull.list_from(node_id, cursors.get(node_id, Cursor()), 0.0, LIST_SECONDS)
+                except MeshinferError as error:
+                    self._failed(node_id, error)
+
+            async with trio.open_nursery() as nursery:
+                for node_id in sources:
+                    nursery.start_soon(list_from, node_id)
+            await pull.compare()
+            self._pull, self._cursors = pull, cursors
+            for node_id in sorted({want.node_id for want in self.wants} - self._fetching):
+                self._fetching.add(node_id)
+                self._start(partial(self._fetch_from, node_id))
+            done.set()
+            self._notify()
+
+    async def _fetch_from(self, node_id: NodeId) -> None:
+        try:
+            while self._pull and (wants := [want for want in self.wants if want.node_id == node_id]):
+                pull = self._pull
+                if awaited := list(filter(self._is_awaited, wants)):
+                    await pull.fetch_batch(node_id, 1.0, awaited)
+                elif any(map(self._is_awaited, self.wants)):  # they come from another source, over the same link
+                    with trio.move_on_after(AWAITED_SECONDS):
+                        await self._changed.wait()
+                    continue
+                else:
+                    await self._fetch_in_background(pull, node_id, wants)
+                self._notify()
+        except MeshinferError as error:
+            self._failed(node_id, error)
+            self._fetching.discard(node_id)
+            self.refresh()
+        else:
+            self._fetching.discard(node_id)
+
+    async def _fetch_in_background(self, pull: Pull, node_id: NodeId, wants: Sequence[Want]) -> None:
+        with trio.CancelScope() as self._background[node_id]:
+            await pull.fetch_batch(node_id, SMALL_NETWORK_SHARE, wants)
+        if self._background.pop(node_id).cancelled_caught:
+            stored: set[Want] = await self._node.in_thread(lambda: set(filter(self.is_stored, wants[:MAX_LISTED])))
+            pull.wants = [want for want in pull.wants if want not in stored]
+
+    def is_stored(self, want: Want) -> bool:
+        """Whether it has arrived, perhaps in a batch that has not ended. Blocks."""
+        return self._node.block_store.has(*want.key, want.block.part.layers)
+
+    def _sources(self) -> list[NodeId]:
+        sources = sources_of(self._node, self._exchange, self._scope)
+        return [node_id for node_id in sources if self._failures[node_id] < MOST_FAILURES]
+
+    def _failed(self, node_id: NodeId, error: MeshinferError) -> None:
+        log.info("no cached blocks of %s from %s: %s", self._scope.model_id, self._node.called(node_id), error)
+        self._failures[node_id] += 1
+        self._rests_until[node_id] = trio.current_time() + REST_SECONDS
+
+    def _is_awaited(self, want: Want) -> bool:
+        return self._awaited_until.get(want.key, -math.inf) > trio.current_time()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
+        scope = trio.CancelScope()
+
+        async def run() -> None:
+            with scope:
+                await work()
+            self._tasks.discard(scope)
+
+        if not self._is_stopped:
+            self._tasks.add(scope)
+            self._nursery.start_soon(run, name="blocks of a seat")

@@ -1,0 +1,99 @@
+"""Prepares the next placement of an instance while its present epoch still serves: first the layers, then the KV caches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import trio
+
+from meshinfer.base.errors import Refused
+from meshinfer.planning.plan import Plan
+from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.instances import AHEAD, Instance, report_of
+from meshinfer.serving.placement.next_placements import WARM_STATES
+from meshinfer.serving.placement.seat_calls import SeatCalls, Tried
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.messages import RELEASE, Placed, SeatRef
+
+RENEW_SECONDS = 10.0
+"""Interval at which the leases of seats that are loaded ahead are renewed. They lapse after 30 s."""
+
+
+class LoadingAhead:
+    """The planner's side of loading ahead."""
+
+    def __init__(self, this_node: ThisNode, calls: SeatCalls, waits: BlockWaits | None) -> None:
+        self._this_node, self._calls, self._waits = this_node, calls, waits
+
+    async def prepare(self, old: Instance, epoch: int, candidate: Plan, begun_epoch: int, seconds: float) -> Tried:
+        """Load the new seats of `candidate`, and have them fetch the conversations in use, for at most `seconds`.
+
+        A node of `old` that gets other layers only fetches blocks: it has memory for only one of the two seats.
+
+        Raises:
+            Refused: `old` broke or was replaced meanwhile. The layers loaded so far are kept for its repair.
+        """
+        placement, tried = candidate.placement, Tried("", epoch)
+        seats = [index for index, seat in enumerate(placement.seats) if seat.node_id not in old.placement.node_ids]
+        nodes = {placement.seats[index].node_id for index in seats}
+        if seats:
+            _, tried = await self._calls.lease_all(old.instance_id, AHEAD, candidate, begun_epoch, seats)
+        if seats and tried.succeeded:
+            tried = await self._calls.commit_all(Placed(old.instance_id, AHEAD, placement), nodes)
+
+        async def renew() -> None:
+            while seats:
+                await trio.sleep(RENEW_SECONDS)
+                await self._calls.lease_all(old.instance_id, AHEAD, candidate, begun_epoch, seats)
+
+        async def wait(scope: trio.CancelScope) -> None:
+            watch = self._this_node.mesh.changes()
+            while not self._are_loaded(old, placement, seats):
+                await watch.changed()
+            if self._waits is not None:
+                await self._waits.for_move(old.placement, placement)
+            scope.cancel()
+
+        if tried.succeeded:
+            with trio.move_on_after(seconds) as waiting:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(renew)
+                    nursery.start_soon(wait, waiting)
+                    failure = await self._failure(old, placement, seats)
+                    nursery.cancel_scope.cancel()
+                if failure is None:
+                    raise Refused(
+                        f"instance {old.instance_id} broke, or was replaced or deleted, while its seats were handed over",
+                        do="nothing: a repair leaves this node out",
+                    )
+                tried = failure
+        if not tried.succeeded:
+            ref = SeatRef(old.instance_id, AHEAD, placement.placement_id, "its loading failed")
+            await self._calls.tell_all(nodes - tried.silent, RELEASE, ref)
+        return replace(tried, epoch=epoch, is_committed=False, deletion=None)
+
+    def _are_loaded(self, old: Instance, placement: Placement, seats: Sequence[int]) -> bool:
+        topology = self._this_node.mesh.topology()
+        reports = (report_of(topology, old.instance_id, AHEAD, placement, index) for index in seats)
+        return all(report is not None and report.state in WARM_STATES for report in reports)
+
+    async def _failure(self, old: Instance, placement: Placement, seats: Sequence[int]) -> Tried | None:
+        """Wait until one of `seats` cannot be loaded, and return why. None if `old` ends first."""
+        watch = self._this_node.mesh.changes()
+        while True:
+            topology = self._this_node.mesh.topology()
+            for index in seats:
+                node, report = (
+                    placement.seats[index].node_id,
+                    report_of(topology, old.instance_id, AHEAD, placement, index),
+                )
+                if node not in topology.by_id:
+                    return Tried(f"{self._this_node.called(node)} is gone", AHEAD, frozenset((node,)))
+                if report is not None and report.state == "failed":
+                    return Tried(f"{self._this_node.called(node)}: {report.error}", AHEAD)
+            same = self._this_node.instance(old.instance_id, old.epoch)
+            if not same or same.state == "broken":
+                return None
+            await watch.changed()
