@@ -101,8 +101,9 @@ def plan_restoring(kept: Sequence[Kept], stages: int, tokens: int) -> tuple[int,
         for wanted, (seconds, positions) in later.items():
             in_memory = _for_outputs(_without_last(stage, tokens), wanted) if index else _for_logits(stage, tokens)
             choices = [(in_memory, 0, 0.0)]
-            if stage.stored and (stored := _stored_up_to(stage.stored, wanted)) >= in_memory + LEAST_SHARED_TOKENS:
-                choices.append((stored, stored, stage.stored.seconds * stored / stage.stored.positions[-1]))
+            for position, read_seconds in _restorable(stage.stored, wanted) if stage.stored else ():
+                if position >= in_memory + LEAST_SHARED_TOKENS:
+                    choices.append((position, position, read_seconds))
             for start, restored, read_seconds in choices:
                 choice = seconds + read_seconds + _compute_seconds(stage, tokens - start), (restored, *positions)
                 best[start] = min(choice, best.get(start, choice))
@@ -119,10 +120,11 @@ def _check(kept: Sequence[Kept], stages: int, tokens: int) -> None:
         raise ProtocolError(f"{kept} of a session", expected=f"{stages} stages with positions up to {tokens}")
 
 
-def _stored_up_to(stored: Stored, wanted: int) -> int:
-    if stored.is_truncatable:
-        return min(wanted, stored.positions[-1])
-    return max((position for position in stored.positions if position <= wanted), default=0)
+def _restorable(stored: Stored, wanted: int) -> list[tuple[int, float]]:
+    """Positions up to `wanted`, each with the time to restore it."""
+    last = stored.positions[-1]
+    positions = [min(wanted, last)] if stored.is_truncatable else stored.positions
+    return [(position, stored.seconds * position / last) for position in positions if position <= wanted]
 
 
 def _compute_seconds(stage: Kept, tokens: int) -> float:
