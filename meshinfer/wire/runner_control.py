@@ -229,6 +229,8 @@ class Heartbeat:
     """The same for `prompt_seconds`."""
     cached_tokens: Annotated[int, at_least(0)] = 0
     """Tokens in the KV caches of its running sessions together."""
+    restoring_bytes: Annotated[int, at_least(0)] = 0
+    """Size of the KV cache that it is restoring from disk. `busy_seconds` then counts from the latest block."""
 
 
 @dataclass(frozen=True, slots=True)

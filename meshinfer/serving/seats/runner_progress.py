@@ -68,6 +68,9 @@ of smollm2-135m (180 MB), 167 s for 3 GB. Raising it ends healthy runners of lar
 epoch."""
 SLOWEST_COPY_BYTES_PER_SECOND = 500e6
 """A KV cache is copied into new memory when it grows, joins a batch or is truncated: 16 s for 8 GB."""
+STUCK_BLOCK_SECONDS = 10.0
+"""While a runner restores a KV cache from disk, each block may take this long, plus the time to copy the whole cache. A disk that
+has spun down needs about 5 s, and a snapshot has up to some hundred MB."""
 STUCK_BEATS = 5
 """Number of heartbeats that must report the step as too long; late ones do not count. A runner that was stopped in the
 middle of a step finishes it within these 1.25 s. With the lower bound above, a hang is detected after 1.75 to 2 s,
@@ -187,6 +190,9 @@ def _allowed_seconds(heartbeat: Heartbeat) -> float:
 
     Both grow with the tokens that the step attends to. Any step may also copy the KV cache.
     """
+    if heartbeat.restoring_bytes:
+        size_bytes = heartbeat.restoring_bytes + heartbeat.cache_bytes + heartbeat.kept_bytes
+        return STUCK_BLOCK_SECONDS + size_bytes / SLOWEST_COPY_BYTES_PER_SECOND
     expected: list[float] = []
     if heartbeat.step_seconds:
         expected.append(heartbeat.step_seconds * max(1, heartbeat.busy_tokens) * heartbeat.decode_factor)

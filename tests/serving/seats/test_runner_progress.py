@@ -414,3 +414,13 @@ def test_a_runner_on_cuda_may_compile_kernels_but_not_freeze_or_hang() -> None:
         assert work(ledger, 70, 12, in_step=True) == ["ready"]
     assert work(hanging, 82, 65, in_step=True) == ["failed"]
     assert looks(frozen, 82, FLOOR_SECONDS) is not None
+
+
+@pytest.mark.parametrize(("block_seconds", "state"), [(12.0, "ready"), (15.0, "failed")])
+def test_a_restore_from_disk_may_take_seconds_for_each_block(
+    book: SeatLedger, block_seconds: float, state: str
+) -> None:
+    for number in range(2 * STUCK_BEATS):
+        book.runner_said(KEY, replace(beat(block_seconds), restoring_bytes=2000 * MIB), HEARTBEAT_SECONDS * number)
+        book.look_at_runners(HEARTBEAT_SECONDS * number)
+    assert states(book) == [state]
