@@ -46,6 +46,10 @@ Deed = Literal[
     "deafen to next",
     "split",
     "step clocks",
+    "lose blocks",
+    "damage blocks",
+    "delay blocks",
+    "fill cache",
     "starve runner",
     "refuse memory",
     "slow down",
@@ -83,6 +87,10 @@ Network partitions:
 Clocks:
 - step clocks: the node's wall clock jumps by an hour, forwards or back.
 
+The prefix cache on disk, in simulations only:
+- lose blocks, damage blocks: about half of the node's files vanish, or get a wrong byte. Its index still lists them.
+- delay blocks: each of its fetches takes 5 s longer. fill cache: its disk has no room for further blocks.
+
 On real machines only:
 - starve runner: the kernel's out-of-memory killer ends the runner. refuse memory: the runner's next allocation fails.
 - slow down: the node's link is limited to 200 kbit/s. fill disk: the node's home is full.
@@ -94,12 +102,12 @@ OF_RUNNERS: frozenset[Deed] = frozenset(
     ("kill runner", "freeze runner", "hang runner", "starve runner", "refuse memory")
 )
 """Faults that need a runner with a seat."""
-Part = Literal["origin", "first", "middle", "last", "planner", "replacement", "holder", "bystander"]
+Part = Literal["origin", "first", "middle", "last", "planner", "replacement", "holder", "bystander", "backup"]
 """The role of the node that is hit.
 
 first, middle, last: the first, a middle and the last stage of the placement before any fault. replacement: the node that
 has taken over the first layer of the first lost seat, in a newer epoch. holder: any node with a seat. bystander: a node
-without a seat that is not the origin.
+without a seat that is not the origin. backup: the node with the replica of the middle stage's blocks.
 """
 Moment = Literal["prefill", "first token", "token k", "repair", "placing"]
 """When the fault is made, relative to the first client's request.
@@ -142,6 +150,10 @@ class Scenario:
     """The KV cache pool is too small at first, and grows while other answers run."""
     evicts: bool = False
     """Every other client, the first among them, asks for a second model. Memory holds only one of the two."""
+    has_blocks: bool = False
+    """The prompts have several blocks of KV cache, and share the first ones."""
+    is_recurrent: bool = False
+    """The model's caches cannot be truncated, so it needs snapshots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,6 +314,42 @@ def memory_scenarios() -> tuple[Scenario, ...]:
             Scenario(f"two models with growing pools: {name}", (fault,), grows=True, evicts=True, clients=4),
         ]
     return tuple(found)
+
+
+def cache_scenarios() -> tuple[Scenario, ...]:
+    """Faults of the prefix cache on disk and of its transfers. Only the simulation plays them."""
+    kill, leave = Fault("kill", "middle"), Fault("leave", "middle")
+    faults: dict[str, tuple[Fault, ...]] = {
+        "kill first": (Fault("kill", "first"),),
+        "kill middle": (kill,),
+        "kill last at prefill": (Fault("kill", "last", "prefill"),),
+        "kill middle and its backup": (kill, Fault("kill", "backup")),
+        "lost replicas, and kill middle": (Fault("lose blocks", "backup"), kill),
+        "damaged replicas, and kill middle": (Fault("damage blocks", "backup"), kill),
+        "late replicas, and kill middle": (Fault("delay blocks", "backup", "prefill"), kill),
+        "the backup's disk is full, and kill middle": (Fault("fill cache", "backup", "prefill"), kill),
+        "damaged blocks of middle, and kill its runner": (
+            Fault("damage blocks", "middle"),
+            Fault("kill runner", "middle"),
+        ),
+        "middle leaves": (leave,),
+        "middle leaves with a full disk": (Fault("fill cache", "middle", "prefill"), leave),
+        "middle leaves with damaged blocks": (
+            Fault("delay blocks", "backup", "prefill"),
+            Fault("damage blocks", "middle"),
+            leave,
+        ),
+        "middle leaves, and kill first during the move": (leave, Fault("kill", "first", "placing")),
+        "middle leaves, and kill its backup during the move": (leave, Fault("kill", "backup", "placing")),
+        "middle leaves, and stop its backup during the move": (leave, Fault("stop", "backup", "placing", 10.0)),
+    }
+    return tuple(
+        Scenario(
+            f"{kind} blocks: {name}", made, nodes=6, outlasts=leave in made, has_blocks=True, is_recurrent=is_recurrent
+        )
+        for kind, is_recurrent in (("dense", False), ("recurrent", True))
+        for name, made in faults.items()
+    )
 
 
 def machine_scenarios() -> tuple[Scenario, ...]:

@@ -16,6 +16,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any, cast
 from unittest import mock
 
 import trio
@@ -23,6 +24,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
+from meshinfer.planning.replicas import replica_node
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.clocks import (
@@ -67,6 +69,10 @@ SMALL_WORKLOAD = Workload(context_tokens=8, concurrency=3)
 """The pool with which a scenario that `grows` begins: it holds a prompt, and no answer."""
 LONG_PROMPT_TOKENS = 800
 """The first prompt of such a scenario. The pool grows for it from any size that the other answers need."""
+BLOCKS_PROMPT_TOKENS = 600
+"""The prompts of a scenario that `has_blocks`: four full blocks and a partial one."""
+BLOCKS_WORKLOAD = replace(WORKLOAD, context_tokens=BLOCKS_PROMPT_TOKENS + LONG_TOKENS)
+LATE_SECONDS = 5.0
 SECOND_MODEL = ModelId("phantom/second")
 DEADLINE_SECONDS = 120.0
 PLACING_SECONDS = 10.0
@@ -96,6 +102,8 @@ def play(
     async def main() -> Outcome:
         rng = random.Random(f"{scenario.name} {seed}")  # noqa: S311 - it replays
         model = model_card((8 * MIB,) * 8, tensor_degrees=(scenario.stages,) if form.strategy == "tensor" else ())
+        if scenario.is_recurrent:
+            model = replace(model, layers=tuple(replace(layer, state_elements=16) for layer in model.layers))
         model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
         others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
@@ -122,7 +130,7 @@ def play(
 class _Run:
     def __init__(self, scenario: Scenario, seed: int, cluster: Cluster, rng: random.Random, form: Form) -> None:
         self.scenario, self.seed, self.cluster, self.rng, self.form = scenario, seed, cluster, rng, form
-        self.workload = SMALL_WORKLOAD if scenario.grows else WORKLOAD
+        self.workload = SMALL_WORKLOAD if scenario.grows else BLOCKS_WORKLOAD if scenario.has_blocks else WORKLOAD
         self.witness = StepWitness(cluster)
         self.dead: set[NodeId] = set()
         """Killed nodes that were not restarted."""
@@ -164,6 +172,9 @@ class _Run:
             placements=lambda: [(instance.epoch, instance.placement) for instance in self.origin.instances()],
             runs=lambda node: bool(cluster.fabric.runners_of(node)),
         )
+        if self.scenario.has_blocks:
+            with cluster.nodes[0].clocks.worn():
+                self.cast.backup = replica_node(placed.placement, 1, cluster.nodes[0].mesh.topology().nodes)
         self._choose_origin()
         before: list[Reading] = []
         async with trio.open_nursery() as watching:
@@ -227,6 +238,8 @@ class _Run:
     async def _client(self, index: int, origin: SimNode, count: int) -> None:
         is_long = self.scenario.grows and index == 0
         prompt = tuple(range(index, index + (LONG_PROMPT_TOKENS if is_long else PROMPT_TOKENS)))
+        if self.scenario.has_blocks:
+            prompt = (*range(BLOCKS_PROMPT_TOKENS // 2), *range(index, index + BLOCKS_PROMPT_TOKENS // 2))
         seed = self.seed + index
         name = CLIENTS[index]
         if index:
@@ -291,7 +304,7 @@ class _Run:
         for fault in self.scenario.faults:
             if fault.moment in {"first token", "token k"}:
                 continue
-            with trio.move_on_after(PLACING_SECONDS) as waiting:
+            with trio.move_on_after(PLACING_SECONDS * (2 if self.scenario.has_blocks else 1)) as waiting:
                 await self._moment_of(fault)
             if not waiting.cancelled_caught:
                 await self._do(fault)
@@ -350,6 +363,8 @@ class _Run:
                     runner.hang(frozen=fault.deed == "freeze runner")
             case "step clocks":
                 node.clocks.wall_ahead_seconds += self.rng.choice((HOUR_SECONDS, -HOUR_SECONDS))
+            case "lose blocks" | "damage blocks" | "delay blocks" | "fill cache":
+                self._harm_cache(node, fault)
             case "cut off":
                 network.cut([node.node_id], everyone)
             case "deafen":
@@ -384,6 +399,28 @@ class _Run:
         else:
             network.heal()
         log.info("%.3f: %s %s is over", shared_time(), fault.deed, fault.part)
+
+    def _harm_cache(self, node: SimNode, fault: Fault) -> None:
+        store, model, sync = node.block_store, self.cluster.model, node.serving.cache_sync
+        assert sync is not None
+        fetch = sync.exchange.fetch
+
+        async def fetch_late(*arguments: Any) -> Any:
+            await trio.sleep(LATE_SECONDS)
+            return await fetch(*arguments)
+
+        def harm(content: bytes) -> bytes | None:
+            return None if fault.deed == "lose blocks" else content[:-1] + bytes([content[-1] ^ 1])
+
+        if fault.deed == "delay blocks":
+            cast("Any", sync.exchange).fetch = fetch_late
+        elif fault.deed == "fill cache":
+            store.set_limits(replace(store.limits, max_bytes=1))
+        elif entries := store.entries(model.digest, range(model.layer_count)):
+            for entry in self.rng.sample(entries, -(-len(entries) // 2)):
+                store.tamper(entry, harm)
+        else:
+            self.made.remove(fault)
 
     async def _check_freed(self, vanished: SimNode, seconds: float) -> None:
         """Check that no runner computes for a node that has been away for FREED_SECONDS."""

@@ -30,6 +30,8 @@ class Roles:
     """The first client's origin; None until it is chosen."""
     lost: Seat | None = None
     """The seat of the first node that was hit."""
+    backup: NodeId | None = None
+    """The node with the replica of the middle stage, before any fault."""
 
     @property
     def seats(self) -> list[NodeId]:
@@ -51,6 +53,8 @@ class Roles:
                 return list(elect(self.placement.model_id, live)[:1])
             case "holder":
                 return seats
+            case "backup":
+                return [self.backup] if self.backup else []
             case "bystander":
                 return [node for node in live if node not in seats and node != self.origin]
             case "replacement":

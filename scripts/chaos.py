@@ -57,6 +57,7 @@ from meshinfer_testing.chaos import (
     Form,
     Outcome,
     Scenario,
+    cache_scenarios,
     machine_scenarios,
     memory_scenarios,
     scenarios,
@@ -355,7 +356,7 @@ def main() -> int:
     def is_chosen(scenario: Scenario) -> bool:
         return not given.only or any(part in scenario.name for part in given.only)
 
-    chosen = [scenario for scenario in (*scenarios(), *memory_scenarios()) if is_chosen(scenario)]
+    chosen = [scenario for scenario in (*scenarios(), *memory_scenarios(), *cache_scenarios()) if is_chosen(scenario)]
     report, began = Report(), time.monotonic()
     now = datetime.now(UTC)
     report.say(f"# Chaos, {now:%Y-%m-%d %H:%M} UTC\n")

@@ -28,6 +28,7 @@ from meshinfer_testing.chaos import (
     Outcome,
     Part,
     Scenario,
+    cache_scenarios,
     faults_not_made,
     holder_now,
     memory_scenarios,
@@ -130,6 +131,15 @@ def test_every_promise_holds(scenario: Scenario) -> None:
     for seed in range(SEEDS):
         outcome = play(scenario, seed)
         assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
+WITH_BLOCKS = {scenario.name: scenario for scenario in cache_scenarios()}
+
+
+@pytest.mark.parametrize("name", slow_except(list(WITH_BLOCKS), ["dense blocks: damaged replicas, and kill middle"]))
+def test_faults_of_the_prefix_cache_keep_the_promises(name: str) -> None:
+    outcome = play(WITH_BLOCKS[name], 0)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
 @pytest.mark.parametrize("form", OTHER_FORMS, ids=[form.title for form in OTHER_FORMS])
