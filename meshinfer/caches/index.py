@@ -112,7 +112,7 @@ def gaps(layers: range, stored: Iterable[range]) -> list[range]:
     return [gap for gap in (*found, range(start, layers.stop)) if gap]
 
 
-class Index:
+class BlockIndex:
     """The queries of one transaction."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:

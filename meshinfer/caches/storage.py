@@ -62,7 +62,7 @@ OpenFile = tuple[Callable[[int, int], bytes], int]
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class StoreState:
     """What outlives an index."""
 
     limits: CacheLimits = field(default_factory=CacheLimits)
@@ -71,7 +71,7 @@ class State:
     generation: str = ""
 
 
-class Generation(Protocol):
+class StoreGeneration(Protocol):
     """An index with its files. Methods raise OSError and sqlite3.Error."""
 
     is_damaged: bool
@@ -91,19 +91,19 @@ class Generation(Protocol):
 class Storage(Protocol):
     """Methods raise OSError and sqlite3.Error."""
 
-    def state(self) -> State: ...
-    def update(self, change: Callable[[State], State]) -> None: ...
+    def state(self) -> StoreState: ...
+    def update(self, change: Callable[[StoreState], StoreState]) -> None: ...
     def exists(self) -> bool: ...
 
     def restore(self) -> None:
         """Record the state again if it was deleted or damaged while this process ran."""
         ...
 
-    def current(self) -> Generation | None:
+    def current(self) -> StoreGeneration | None:
         """Never waits for a lock, and creates nothing."""
         ...
 
-    def writable(self) -> Generation | None:
+    def writable(self) -> StoreGeneration | None:
         """The current generation, or a new one if that is unusable. None if the cache is off."""
         ...
 
@@ -122,14 +122,14 @@ class DiskStorage:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._state_path = directory / "store.json"
-        self._known: tuple[object, State, _DiskGeneration | None] = (None, State(), None)
+        self._known: tuple[object, StoreState, _DiskGeneration | None] = (None, StoreState(), None)
         """The status of `store.json`, its content and its generation. One value, so that threads need no lock."""
         self._was_recorded = False
 
-    def state(self) -> State:
+    def state(self) -> StoreState:
         return self._load()[0]
 
-    def update(self, change: Callable[[State], State]) -> None:
+    def update(self, change: Callable[[StoreState], StoreState]) -> None:
         with self._locked():
             state = change(self.state())
             self._save(state if state.limits.enabled else replace(state, generation=""))
@@ -142,10 +142,10 @@ class DiskStorage:
         if self._was_recorded and self._known[0] is None and self._directory.parent.is_dir():
             self.update(lambda state: state)
 
-    def current(self) -> Generation | None:
+    def current(self) -> StoreGeneration | None:
         return self._load()[1]
 
-    def writable(self) -> Generation | None:
+    def writable(self) -> StoreGeneration | None:
         if not self.state().limits.enabled:
             return None
         if usable := self._usable():
@@ -178,20 +178,20 @@ class DiskStorage:
         generation = self._load()[1]
         return generation if generation and not generation.is_damaged and generation.index.is_file() else None
 
-    def _load(self) -> tuple[State, _DiskGeneration | None]:
+    def _load(self) -> tuple[StoreState, _DiskGeneration | None]:
         known_status, state, known = self._known
         try:
             status = status_of(self._state_path)
             if status == known_status:
                 return state, known
-            state = msgspec.json.decode(read_file(self._state_path), type=State)
+            state = msgspec.json.decode(read_file(self._state_path), type=StoreState)
             self._was_recorded = True
         except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError) as error:
             status = None
             if self._was_recorded:  # deleting the directory must not switch the cache on
                 state = replace(state, generation="")
             else:  # a damaged file may have said "off"
-                state = State(CacheLimits(enabled=isinstance(error, FileNotFoundError)))
+                state = StoreState(CacheLimits(enabled=isinstance(error, FileNotFoundError)))
         match, path = _GENERATION.fullmatch(state.generation), self._directory / state.generation
         generation = known
         if known is None or known.directory != path:
@@ -200,7 +200,7 @@ class DiskStorage:
         self._known = (status, state, generation)
         return state, generation
 
-    def _save(self, state: State) -> None:
+    def _save(self, state: StoreState) -> None:
         write_atomically(self._state_path, msgspec.json.encode(state))
         self._known = (None, *self._known[1:])
         self._load()
@@ -292,24 +292,24 @@ class MemoryStorage:
 
     def __init__(self) -> None:
         self.is_damaged = False
-        self._state = State(generation="memory")
+        self._state = StoreState(generation="memory")
         self._files: dict[str, bytes] = {}
         self._lock = threading.RLock()
         self._connection: sqlite3.Connection | None = None
 
-    def state(self) -> State:
+    def state(self) -> StoreState:
         return self._state
 
-    def update(self, change: Callable[[State], State]) -> None:
+    def update(self, change: Callable[[StoreState], StoreState]) -> None:
         self._state = change(self._state)
 
     def exists(self) -> bool:
         return True
 
-    def current(self) -> Generation | None:
+    def current(self) -> StoreGeneration | None:
         return self if self._state.limits.enabled and self._connection else None
 
-    def writable(self) -> Generation | None:
+    def writable(self) -> StoreGeneration | None:
         return self if self._state.limits.enabled else None
 
     def restore(self) -> None: ...

@@ -23,9 +23,9 @@ from pathlib import Path
 from meshinfer.base.ids import ModelId
 from meshinfer.caches import block_file
 from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
-from meshinfer.caches.index import BlockEntry, DamagedIndex, Index, ModelUsage, error_code, is_damage
+from meshinfer.caches.index import BlockEntry, BlockIndex, DamagedIndex, ModelUsage, error_code, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
-from meshinfer.caches.storage import DiskStorage, Generation, MemoryStorage, State, Storage
+from meshinfer.caches.storage import DiskStorage, MemoryStorage, Storage, StoreGeneration, StoreState
 
 __all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage", "cache_directory"]
 
@@ -197,7 +197,7 @@ class BlockStore:
     def clear(self, model_id: ModelId | None = None, model_digest: str | None = None) -> int:
         """Delete all blocks, those of a model, or those of one version of it. Returns the freed bytes."""
 
-        def noted(state: State) -> State:
+        def noted(state: StoreState) -> StoreState:
             now = max(self.clock(), math.nextafter(max(state.cleared_at.values(), default=0.0), math.inf))
             return replace(state, cleared_at={**state.cleared_at, model_id: now} if model_id else {"": now})
 
@@ -260,7 +260,7 @@ class BlockStore:
             if content is not None:
                 generation.write(name, [content])
 
-    def _add(self, generation: Generation, block: Block, used_at: float | None, cleared_at: float) -> bool:
+    def _add(self, generation: StoreGeneration, block: Block, used_at: float | None, cleared_at: float) -> bool:
         evicts_until = math.inf if used_at is None else used_at
         with self._writing(generation) as index:  # before the file takes its space
             capacity_bytes = self._capacity_bytes(index.size_bytes())
@@ -281,7 +281,7 @@ class BlockStore:
         return True
 
     def _payloads(
-        self, generation: Generation, entry: BlockEntry, kind: CacheKind, name: BlockName, wanted: range
+        self, generation: StoreGeneration, entry: BlockEntry, kind: CacheKind, name: BlockName, wanted: range
     ) -> list[bytes]:
         """Empty if the entry's file is damaged or missing."""
         payloads = None
@@ -297,7 +297,7 @@ class BlockStore:
                 index.remove([entry.serial])
         return payloads or []
 
-    def _sweep(self, generation: Generation, index: Index, *, is_thorough: bool) -> None:
+    def _sweep(self, generation: StoreGeneration, index: BlockIndex, *, is_thorough: bool) -> None:
         """Delete files without an entry and entries without a file. `is_thorough`: also files that are being written."""
         listed = {_file_name(serial): serial for serial in index.serials()}
         present, removed = set(generation.names()), set(map(_file_name, index.removed))
@@ -315,18 +315,18 @@ class BlockStore:
     def _time_of(self, used_at: float | None) -> float:
         return self.clock() if used_at is None else min(used_at, self.clock())
 
-    def _current(self) -> Generation:
+    def _current(self) -> StoreGeneration:
         if (generation := self._storage.current()) is None:
             raise _Unavailable
         return generation
 
     @contextmanager
-    def _reading(self, generation: Generation | None = None) -> Generator[Index]:
+    def _reading(self, generation: StoreGeneration | None = None) -> Generator[BlockIndex]:
         with _transaction(generation or self._current(), READ_WAIT_MS, "BEGIN") as index:
             yield index
 
     @contextmanager
-    def _writing(self, generation: Generation | None = None) -> Generator[Index]:
+    def _writing(self, generation: StoreGeneration | None = None) -> Generator[BlockIndex]:
         generation = generation or self._current()
         with _transaction(generation, WRITE_WAIT_MS, "BEGIN IMMEDIATE") as index:
             yield index
@@ -335,7 +335,7 @@ class BlockStore:
                 generation.remove(_file_name(serial))
 
     @contextmanager
-    def _deleting(self, generation: Generation, *, even_if_busy: bool = False) -> Generator[Index]:
+    def _deleting(self, generation: StoreGeneration, *, even_if_busy: bool = False) -> Generator[BlockIndex]:
         """As `_writing`, but all blocks go if the index cannot be changed: on a full disk, SQLite cannot even delete."""
         try:
             with self._writing(generation) as index:
@@ -368,7 +368,7 @@ class _Unavailable(Exception):
 
 
 @contextmanager
-def _transaction(generation: Generation, wait_ms: int, begin: str) -> Generator[Index]:
+def _transaction(generation: StoreGeneration, wait_ms: int, begin: str) -> Generator[BlockIndex]:
     try:
         with generation.connection() as connection:
             connection.execute(f"PRAGMA busy_timeout = {wait_ms}")
@@ -376,7 +376,7 @@ def _transaction(generation: Generation, wait_ms: int, begin: str) -> Generator[
             connection.execute("PRAGMA secure_delete = ON")  # a block's name can confirm a guess of its text
             connection.execute(begin)
             with connection:  # commits or rolls back
-                yield Index(connection)
+                yield BlockIndex(connection)
     except sqlite3.Error as error:
         generation.is_damaged |= is_damage(error)
         raise

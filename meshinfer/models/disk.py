@@ -153,7 +153,7 @@ class ModelsDirectory:
 
     def __init__(self, root: Path, home: Path | None = None) -> None:
         self._root, self._home = root, home
-        self._was_missing = self._has_named_home = False
+        self._was_missing = False
 
     def is_missing(self) -> bool:
         """Whether the directory's disk is disconnected or does not respond."""
@@ -224,8 +224,8 @@ class ModelsDirectory:
         if not self._is_noted():
             with suppress(OSError):  # a full home must not hide the models
                 write_atomically(self._home / _NOTE, os.fsencode(self._root))
-        if not self._has_named_home:
-            self._has_named_home = True
-            with suppress(OSError):
-                if self._home.stat().st_dev == self._root.stat().st_dev:
-                    write_atomically(self._root / _HOME_NOTE, os.fsencode(self._home.absolute()))
+        note, home = self._root / _HOME_NOTE, os.fsencode(self._home.absolute())
+        with suppress(OSError):
+            is_beside = self._root.parent != self._home and self._home.stat().st_dev == self._root.stat().st_dev
+            if is_beside and not (note.is_file() and Path(os.fsdecode(note.read_bytes())).is_dir()):
+                write_atomically(note, home)  # of several homes that share the directory, the first one stays

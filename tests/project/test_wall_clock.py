@@ -18,6 +18,8 @@ MAY_READ_IT = {
     "api/admin/events.py": "times that the page shows",
     "api/inference.py": "creation time of responses, a field of the OpenAI API",
     "api/admin/recent_warnings.py": "times that the page shows",
+    "caches/storage.py": "age of a file; serials that differ from those of an earlier index",
+    "caches/store.py": "age of a block, which outlives the agent",
     "cli/bench/measuring.py": "date of a measurement",
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
     "models/progress.py": "age of a file",

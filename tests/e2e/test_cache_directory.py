@@ -1,0 +1,34 @@
+"""A real agent and its runner share the prefix cache in the home, and a start with it off deletes it."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from meshinfer.caches.store import BlockStore, cache_directory
+from tests.caches.store_kit import block_files
+from tests.e2e.mesh import FRANCE, ask, local_mesh, wait_until
+
+OPTIONS = ("--memory", "1GiB", "--no-discovery")
+PROMPT = "Paris is large. " * 40 + FRANCE
+
+
+@pytest.mark.slow
+def test_blocks_outlive_the_agent_until_the_cache_is_off(tmp_path: Path, model_store: Path) -> None:
+    directory = cache_directory(tmp_path / "solo")
+    with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS, "--disk-cache-size", "64MiB") as mesh:
+        expected = ask(mesh.url("solo"), PROMPT, 8)
+        wait_until(lambda: len(list(directory.rglob("*.kv"))) >= 2, 30, "both blocks are written")
+    with closing(BlockStore(directory)) as store:
+        assert (store.max_bytes, store.usage()[0].blocks) == (64 * 1024**2, 2)
+    for path in block_files(directory):
+        path.write_bytes(path.read_bytes()[:4096].ljust(path.stat().st_size, b"\x3c"))  # the header stays intact
+
+    with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS) as mesh:
+        assert ask(mesh.url("solo"), PROMPT, 8) == expected
+
+    with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS, "--no-disk-cache") as mesh:
+        assert ask(mesh.url("solo"), PROMPT, 8) == expected
+    assert sorted(path.name for path in directory.iterdir()) == ["CACHEDIR.TAG", "lock", "store.json"]
