@@ -41,7 +41,7 @@ def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp
             body = {"model": MODEL, "messages": MESSAGES, "max_tokens": 4}
             url = f"{mesh.url(origin)}/v1/chat/completions"
             response = HTTP.post(url, json=body, headers=headers, timeout=PLACE_SECONDS)
-            return response.json()["usage"]["prompt_tokens_details"]["cached_tokens"]
+            return response.json()["usage"].get("prompt_tokens_details", {}).get("cached_tokens", 0)
 
         def command(name: str, *words: str) -> str:
             result = CliRunner().invoke(app, [*words, "--home", str(tmp_path / name)])
@@ -55,6 +55,7 @@ def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp
         mesh.place("ada", 2, 512, {"ada": 2, "bob": 3}, model_id=MODEL)
         cached_tokens("ada")
         wait_until(is_replicated, SETTLE_SECONDS, "the replicas are up to date")
+        assert revealing()
         assert command("bob", "cache").count("up to date") == 2
         assert "pauses for about" in command("bob", "status")
         assert "on 2 nodes, and freed" in command("bob", "cache", "clear")
