@@ -23,11 +23,13 @@ def test_blocks_outlive_the_agent_until_the_cache_is_off(tmp_path: Path, model_s
         wait_until(lambda: len(list(directory.rglob("*.kv"))) >= 2, 30, "both blocks are written")
     with closing(BlockStore(directory)) as store:
         assert (store.max_bytes, store.usage()[0].blocks) == (64 * 1024**2, 2)
-    for path in block_files(directory):
+    damaged = block_files(directory)
+    for path in damaged:
         path.write_bytes(path.read_bytes()[:4096].ljust(path.stat().st_size, b"\x3c"))  # the header stays intact
 
     with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS) as mesh:
         assert ask(mesh.url("solo"), PROMPT, 8) == expected
+        wait_until(lambda: not damaged[0].exists(), 30, "the runner has found the first block damaged")
 
     with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS, "--no-disk-cache") as mesh:
         assert ask(mesh.url("solo"), PROMPT, 8) == expected
