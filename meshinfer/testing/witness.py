@@ -81,7 +81,9 @@ class StepWitness:
         while True:
             held: Counter[NodeId] = Counter()
             on_gpus: Counter[tuple[NodeId, str]] = Counter()
-            for runner in self.cluster.fabric.runners:
+            fabric = self.cluster.fabric
+            standbys = (runner for node in self.cluster.live() for runner in fabric.standbys_of(node.node_id))
+            for runner in (*fabric.runners, *standbys):
                 if runner.seat is not None:
                     seat = runner.seat.placement.seats[runner.seat.seat_index]
                     for run in layer_runs(seat.start, seat.end, seat.offload) if seat.offload.gpus else ():
