@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.engines import BOTH, LLAMA_ALONE
@@ -28,7 +29,7 @@ from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.testing.machines import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
-from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from tests.planning.planning_cases import mesh
@@ -242,6 +243,14 @@ def test_a_posted_placement_is_checked_against_the_cuts_of_its_engines():
     twice = replace(mixed.seats[1], offload=Offload((DeviceLayers("Vulkan0", 1),) * 2))
     with pytest.raises(BadInput, match="names a device twice"):
         replace(mixed, seats=(mixed.seats[0], twice)).validate()
+
+
+def test_a_repair_keeps_the_engine_on_a_backup_that_can_use_the_blocks():
+    old = best(MEDIUM, MAC, PC).placement
+    (lost,) = (index for index, seat in enumerate(old.seats) if seat.node_id == "pc")
+    report = BackupReport(InstanceId("1" * 16), old.model_id, old.seats[lost], uses_blocks=True)
+    new = repairs(old, [lost], mesh(MAC, replace(macbook("spare"), backups=(report,))), MEDIUM)[0].placement
+    assert (new.seats[lost].node_id, new.engine_of(new.seats[lost])) == ("spare", "llama")
 
 
 def test_a_repair_changes_the_engine_unless_it_was_forced():
