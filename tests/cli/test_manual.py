@@ -63,7 +63,7 @@ def test_links_between_pages_lead_somewhere(page: Path):
 
 @pytest.mark.parametrize("files", [PAGES, SOURCES], ids=["manual", "messages"])
 def test_commands_that_users_are_told_to_type_exist(files: tuple[Path, ...]):
-    typed = re.compile(r"(?:^\$ |`)meshinfer ((?:models |service )?[a-z]+)\b([^`#\n|]*)", re.MULTILINE)
+    typed = re.compile(r"(?:^\$ |`)meshinfer ((?:models |service |cache )?[a-z]+)\b([^`#\n|]*)", re.MULTILINE)
 
     wrong = [
         f"{path.name}: meshinfer {name}{rest}"
