@@ -82,6 +82,7 @@ class BlockExchange:
         self._node, self._store, self._is_busy = this_node, this_node.block_store, is_busy
         self._waiting: Counter[NodeId] = Counter()
         self._packed: dict[tuple[CacheKind, BlockPart], bytes] = {}
+        self._packed_at = 0.0
         self._redial_at: dict[NodeId, float] = {}
         self._numbers = count(-1, -1)  # downloads of files have the positive ones
         this_node.transport.serve(LIST_BLOCKS, self._on_list)
@@ -139,7 +140,13 @@ class BlockExchange:
             packed = await self._node.in_thread(partial(pack, self._store, *key))
         if end < len(packed):
             self._packed = dict([*self._packed.items(), (key, packed)][-MOST_PACKED:])
+            self._packed_at = trio.current_time()
         return packed[request.offset : end]
+
+    def drop_abandoned(self) -> None:
+        """Free the blocks whose rest no node has requested. They are large, and would outlast a clear."""
+        if trio.current_time() > self._packed_at + CHUNK_CALL_SECONDS:
+            self._packed.clear()
 
     # --- fetching -------------------------------------------------------------------------------
 

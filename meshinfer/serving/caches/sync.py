@@ -53,6 +53,7 @@ class CacheSync:
                 if reports != announced:
                     announced = reports
                     self._node.announce(replicas=reports)
+                self.exchange.drop_abandoned()
                 await sleep_to_tick(LOOK_SECONDS)
 
     def _replicated_seats(self) -> dict[tuple[PlacementId, int], _Followed]:
