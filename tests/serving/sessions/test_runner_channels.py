@@ -18,6 +18,7 @@ from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, RunnerChannels
+from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.transport.origin_channel import PIECE_BYTES, STALL_SECONDS, OriginChannel
 from meshinfer.wire.records import (
@@ -92,6 +93,9 @@ class Mesh:
 
     def topology(self) -> Any:
         return SimpleNamespace(by_id={FIRST: 0, LAST: 0, RANK: 0})
+
+    def own_card(self) -> Any:
+        return SimpleNamespace(cache_rules=CacheRules())
 
     def called(self, node: NodeId) -> str:
         return {FIRST: "anna", LAST: "ben", RANK: "cara"}[node]
