@@ -36,7 +36,14 @@ from meshinfer.engine.mlx.captured_steps import CapturedSteps
 from meshinfer.engine.mlx.draft_model import DraftModel
 from meshinfer.engine.mlx.gpu_steps import GpuSteps
 from meshinfer.engine.mlx.kv_cache import CacheTable
-from meshinfer.engine.mlx.kv_export import Layout, block_format_of, export_payloads, import_chain, layout_of
+from meshinfer.engine.mlx.kv_export import (
+    Layout,
+    block_format_of,
+    export_payloads,
+    import_chain,
+    layout_of,
+    lazily_filled,
+)
 from meshinfer.engine.mlx.kv_format import narrow
 from meshinfer.engine.mlx.loader import LoadedSeat
 from meshinfer.engine.mlx.memory import read_memory
@@ -60,8 +67,6 @@ from meshinfer.wire.steps import StepControl
 
 _STEPS_PER_CLEARING = 512
 """Decode steps between two releases of MLX's freed buffers, as in mlx-lm. Each release costs new allocations afterwards."""
-_LAYOUT_TOKENS = 8
-"""After so many tokens, states have their final shapes. A history of n-grams grows until then."""
 
 
 class Stepper(PipelineStage):
@@ -87,7 +92,7 @@ class Stepper(PipelineStage):
         self._without_all_reduce = seat.group.disconnected if seat.group else nullcontext
         """A context for rollbacks, which call layers."""
         self._layout: Layout = ()
-        """Empty until the warm-up."""
+        """Empty until the first import."""
         self._steps = 0
         self._is_in_step = False
         """The layers are running, or another rank was lost while they did."""
@@ -172,7 +177,6 @@ class Stepper(PipelineStage):
     def warm_up(self, tokens: int) -> None:
         entry = self.new_cache()
         self.stage.warm_up(tokens, entry.full())
-        self._layout = layout_of(entry) if self.block_format else ()
         self._measure(entry.full())
         del entry
         mx.clear_cache()
@@ -229,7 +233,9 @@ class Stepper(PipelineStage):
     def import_blocks(self, blocks: Iterable[Block]) -> Entry:
         if not self._layout:
             with self._without_all_reduce():
-                self.warm_up(_LAYOUT_TOKENS)
+                example = lazily_filled(self.stage)
+            self._layout = layout_of(example)
+            self._measure(example.full())
         entry = self.new_cache()
         import_chain(self.stage, entry, blocks, self._layout)
         mx.clear_cache()

@@ -22,6 +22,7 @@ from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import Sampling
 from tests import slow_except
 from tests.engine.block_kit import KIND, export_chain, import_chain, of_layers
+from tests.engine.mlx import vlm_models
 from tests.engine.mlx.every_model import SKIPPED, model_types, write_weights
 from tests.engine.mlx.gpu_path_kit import Instance, on_a_cpu
 from tests.engine.mlx.rank_threads import load_rank, on_all_ranks
@@ -95,6 +96,20 @@ def test_every_model_type_continues_alike_or_has_no_block_format(name: str, tmp_
     if not stepper.block_format:
         pytest.skip("it has caches of its own")
     assert_imports_continue_alike(stepper, (8, 1, 9, 1, 120, 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in vlm_models.CONFIGS if name != "deepseek_v41"])
+def test_the_models_of_mlx_vlm_continue_alike(name: str, tmp_path: Path):
+    vlm_models.write_model(tmp_path, name)
+    stepper = stepper_of(load_seat(tmp_path, 0, None, computes_float32=True))
+    assert_imports_continue_alike(stepper, (5, 1, 1, 1, 9, 1, 109, 1, 1, 130, 1, 1))
+
+
+@pytest.mark.slow
+def test_a_model_with_unknown_caches_has_no_block_format(tmp_path: Path):
+    vlm_models.write_model(tmp_path, "deepseek_v41")
+    assert stepper_of(load_seat(tmp_path, 0, None, computes_float32=True)).block_format == ""
 
 
 @pytest.mark.parametrize("name", slow_except(FAMILIES, ["qwen3_next"]))

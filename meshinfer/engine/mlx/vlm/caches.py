@@ -1,8 +1,8 @@
 """Presents the caches of one of mlx-vlm's layers to the engine as one cache of mlx-lm's kind.
 
 mlx-vlm has cache classes of its own: compressed keys, keys of an indexer, token histories. The engine can copy such a cache and
-count its bytes, which is enough for snapshots in the prefix cache. It cannot truncate, merge or convert one, so these models
-run one session at a time, without speculative decoding and captured steps.
+count its bytes, which is enough for snapshots in the prefix cache, and it exports most (`engine.mlx.cache_fields`). It cannot
+truncate, merge or convert one, so these models run one session at a time, without speculative decoding and captured steps.
 """
 
 from __future__ import annotations
@@ -68,6 +68,11 @@ class WrappedCache(_BaseCache):
     @property
     def nbytes(self) -> int:
         return sum(array.nbytes for array in self.state)
+
+    @property
+    def parts(self) -> list[Any]:
+        """mlx-vlm's cache objects."""
+        return list(_parts(self.inner))
 
     def empty(self) -> bool:
         return not self.offset
