@@ -40,7 +40,7 @@ import msgspec
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.ids import parse_model_id
-from meshinfer.base.threads import exit_on_thread_resource_error
+from meshinfer.base.threads import exit_on_thread_resource_error, pause
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import Engine, find_engine
 from meshinfer.engine.mlx.cuda import spare_the_gpu, use_cuda
@@ -53,7 +53,7 @@ from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
-from meshinfer.pipeline.seat_loop import SeatLoop
+from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.serving.machine.other_programs import wait_for_calm
 from meshinfer.system.disk_speed import mapped_read_rate
@@ -83,6 +83,9 @@ from meshinfer.wire.runner_control import (
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 log = logging.getLogger(__name__)
+
+FLUSH_SECONDS = 1.5
+"""A runner that is stopped has this long to write its last blocks. It must end within the agent's `STOP_GRACE_SECONDS`."""
 
 
 def main() -> None:
@@ -169,7 +172,8 @@ def be_seat(connection: socket.socket) -> NoReturn:
     progress, mailbox, files_stored = RunnerCounters(), Mailbox(), threading.Event()
     agent = AgentConnection(connection, progress)
     first: queue.Queue[PrepareEngine | LoadSeat] = queue.Queue()
-    agent.start(_AgentMessages(mailbox, agent, first, files_stored).handle)
+    messages = _AgentMessages(mailbox, agent, first, files_stored)
+    agent.start(messages.handle)
     try:
         while isinstance(load := first.get(), PrepareEngine):
             find_engine(load.engine).prepare()
@@ -181,7 +185,7 @@ def be_seat(connection: socket.socket) -> NoReturn:
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer
         with engine.reporting_out_of_memory():
-            _work(engine, load, mailbox, progress, agent, files_stored)
+            _work(engine, load, mailbox, progress, agent, files_stored, messages)
     except MeshinferError as error:
         peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
         agent.send(RunnerFailed(error.code, error.what[:2048], error.expected[:512], error.do[:512], peak_bytes))
@@ -207,9 +211,14 @@ class _AgentMessages:
         self._files_stored = files_stored
         self._channels: Channels | None = None
         """None until LoadSeat, which names the address to listen on."""
+        self.stage: PipelineStage | None = None
+        """None until it is loaded."""
 
     def handle(self, message: AgentMessage) -> None:
         if isinstance(message, StopRunner):
+            if self.stage and self.stage.writer and self.stage.writer.has_work:
+                self._mailbox.put(message)
+                pause(FLUSH_SECONDS)  # the engine thread ends the process sooner, unless a step or the disk is slow
             self._agent.end_process(0)
         elif isinstance(message, PrepareEngine):
             self._first.put(message)
@@ -245,6 +254,7 @@ def _work(
     progress: RunnerCounters,
     agent: AgentConnection,
     files_stored: threading.Event,
+    messages: _AgentMessages,
 ) -> NoReturn:
     """Load the seat, then run steps. Only this thread may use the engine."""
     began = time.monotonic()
@@ -256,6 +266,7 @@ def _work(
         lambda: not files_stored.is_set(),
     )
     _use_disk(stepper, load)
+    messages.stage = stepper
     memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))
     size = str(stepper.vocab_size)
@@ -265,7 +276,13 @@ def _work(
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
-        rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
+        try:
+            rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
+        except SeatStopped:
+            stepper.keep_sessions()
+            if stepper.writer:
+                stepper.writer.flush(FLUSH_SECONDS)
+            agent.end_process(0)
         before = load.placement
         load = load.rebound(rebind)
         load.placement.validate()

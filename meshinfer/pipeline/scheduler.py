@@ -44,6 +44,7 @@ from meshinfer.pipeline.fair_share import FairShare, Turn
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.resume import ResumedSession
+from meshinfer.pipeline.rolling_snapshots import RollingSnapshots
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, choose_snapshots, tokens_to_snapshot
 from meshinfer.pipeline.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
@@ -118,6 +119,7 @@ class FirstStage:
         self._reported_at = 0.0
         self._is_newcomer = self._stages > 1 and load.epoch > 1 and not stepper.sessions.kept
         most_scores = 0 if self._in_flight.fuses_attention else load.prefill_chunk_tokens * placement.context_tokens
+        self._rolling = RollingSnapshots(placement) if stepper.needs_snapshots else None
         self._chunks = ChunkSize(load.prefill_chunk_tokens, self._stages, self._in_flight.prefill_steps, most_scores)
         all_can_drop = stepper.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
         speculates = stepper.can_speculate and all_can_drop
@@ -530,6 +532,8 @@ class FirstStage:
         ended, self._unsent_ends = tuple(self._unsent_ends), []
         forgotten, self._unsent_forgotten = tuple(self._unsent_forgotten), []
         control = replace(control, operations=operations, started=started, ended=ended, forgotten=forgotten)
+        if self._rolling:
+            control = self._rolling.mark(control, self._stepper.cache_sizes, self._now())
         if self._head and len(self._running) == len(control.rows) == 1:
             (session,) = self._running.values()
             if session.record.guesses:

@@ -66,6 +66,7 @@ from meshinfer.wire.runner_control import (
     OriginGone,
     Rebind,
     RunnerMessage,
+    StopRunner,
 )
 from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
 
@@ -73,6 +74,8 @@ log = logging.getLogger(__name__)
 
 IDLE_SECONDS = 0.5
 """Between two updates of the counters when there is nothing to do."""
+WRITER_POLL_SECONDS = 0.02
+"""The same while blocks of ended sessions wait for the disk."""
 MAIL_PER_TURN = 64
 """Limit that keeps a flood of requests from delaying the running sessions."""
 REFRESH_SECONDS = 0.2
@@ -84,6 +87,10 @@ reason would build it on the same seats again."""
 WARM_UP_TOKENS = 16
 """Length of the warm-up step. A token of a longer step takes less time, so this bounds the duration of every later
 step. Ten layers of the small model take 0.11 s for 16 tokens and 0.04 s for one (one core of a server)."""
+
+
+class SeatStopped(Exception):
+    """Leaves `SeatLoop.run` between two steps, because the agent stops this runner."""
 
 
 class _Rebound(Exception):
@@ -220,7 +227,8 @@ class SeatLoop:
         try:
             handled = 0
             busy = first_stage is not None and first_stage.has_work
-            while handled < MAIL_PER_TURN and (mail := self._next_mail(0 if busy or handled else IDLE_SECONDS)):
+            wait_seconds = 0 if busy else self._write_while_idle()
+            while handled < MAIL_PER_TURN and (mail := self._next_mail(0 if handled else wait_seconds)):
                 self._handle(mail)
                 handled += 1
             if first_stage is not None and first_stage.has_work:
@@ -232,6 +240,15 @@ class SeatLoop:
             # Its record of some session must be wrong: drop all of them, so that resumed sessions start from nothing.
             self._stepper.clear()
         self._refresh()
+
+    def _write_while_idle(self) -> float:
+        """Let the writer catch up by a block. Returns how long to wait for a message."""
+        writer = self._stepper.writer
+        if writer is None or not writer.has_ended or self._stepper.sessions.positions():
+            return IDLE_SECONDS
+        if writer.catch_up(self._now()):
+            return 0
+        return WRITER_POLL_SECONDS if writer.is_writing else IDLE_SECONDS
 
     # --- incoming messages ----------------------------------------------------------------------
 
@@ -273,6 +290,8 @@ class SeatLoop:
                     self._last_stage.prepared(mail)
             case Rebind():
                 raise _Rebound(mail)
+            case StopRunner():
+                raise SeatStopped
 
     def _start(self, channel: Channel) -> None:
         def deliver(frame: Frame) -> None:

@@ -186,6 +186,8 @@ class StepControl:
     looks_on_disk: bool = False
     """In a recall step: stages also report `Kept.stored`. A stage of an earlier release drops both fields."""
     restore: DiskRestore | None = None
+    saves_states: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
+    """Sessions of which the stages write a rolling snapshot to disk (`pipeline.rolling_snapshots`)."""
 
     @property
     def has_draft_tokens(self) -> bool:

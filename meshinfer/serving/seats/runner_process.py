@@ -42,8 +42,8 @@ from meshinfer.wire.runner_control import (
 
 log = logging.getLogger(__name__)
 
-STOP_GRACE_SECONDS = 1.0
-"""From the request to stop until the kill. A runner has nothing to save, and its memory is needed for the next seat."""
+STOP_GRACE_SECONDS = 2.0
+"""From the request to stop until the kill. A runner only writes its last blocks, and its memory is needed for the next seat."""
 STDERR_LINES = 40
 """The last lines of a runner's standard error, kept for the log and the error message if it crashes."""
 _ABORT = re.compile(
