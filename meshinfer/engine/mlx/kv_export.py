@@ -98,7 +98,7 @@ def _length_of(entry: Entry, distinct: Sequence[Any], row: int) -> int | None:
         return entry.length
     filled = [part for own in distinct for part in parts_of(own) if not part.empty()]
     offset: Any = next((part.offset for part in filled if hasattr(part, "offset")), None if filled else 0)
-    return offset.tolist()[row] if isinstance(offset, mx.array) else offset  # pyright: ignore[reportIndexIssue, reportUnknownVariableType]
+    return int(offset[row]) if isinstance(offset, mx.array) else offset
 
 
 def _packed(arrays: Sequence[mx.array]) -> bytes:
