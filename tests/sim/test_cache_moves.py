@@ -160,14 +160,45 @@ async def test_a_load_with_other_cuts_after_a_restart_finds_the_cache(model: Mod
         assert max(mesh.computed.values()) <= BLOCK_TOKENS
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop"])
-async def test_a_lost_source_does_not_hold_up_a_session(fault: str, autojump_clock) -> None:
+@pytest.mark.parametrize("fault", ["kill", "stop", "stall"])
+async def test_a_lost_or_stalled_source_does_not_hold_up_a_session(fault: str, autojump_clock) -> None:
     async with running(2, DENSE) as mesh:
         new, old = mesh.cluster.nodes
         await mesh.place((old, 0, 8))
         conversation = await mesh.ask(PROMPT, 5)
         await mesh.place((new, 0, 8))
-        getattr(mesh.cluster, fault)(old)
+
+        async def never(*_: object) -> None:
+            await trio.sleep_forever()
+
+        if fault == "stall":  # it lists its blocks, but sends none
+            new.serving.cache_sync.exchange.fetch = never
+        else:
+            getattr(mesh.cluster, fault)(old)
         with trio.fail_after(8):  # in virtual time
             await mesh.ask((*conversation, 1), 1)
         assert mesh.computed[new.node_id] > len(PROMPT)
+
+
+async def test_a_session_waits_for_its_own_blocks_and_not_for_others(autojump_clock) -> None:
+    async with running(2, DENSE) as mesh:
+        new, old = mesh.cluster.nodes
+        await mesh.place((old, 0, 8))
+        wanted = await mesh.ask(PROMPT, 5)
+        await trio.sleep(90)
+        await mesh.ask(OTHER_PROMPT, 5)
+        await trio.sleep(90)
+        await mesh.ask((1, 2), 1)  # neither of the long conversations is in use now
+        exchange = new.serving.cache_sync.exchange
+        fetch = exchange.fetch
+
+        async def only_at_full_speed(node_id, batch, network_share: float):
+            if network_share < 1:
+                await trio.sleep_forever()
+            return await fetch(node_id, batch, network_share)
+
+        exchange.fetch = only_at_full_speed
+        await mesh.place((new, 0, 8))
+        await mesh.ask((*wanted, 1), 1)
+        assert mesh.computed[new.node_id] <= BLOCK_TOKENS
+        assert sum(each.blocks for each in new.block_store.usage()) < 2 * (len(PROMPT) // BLOCK_TOKENS)
