@@ -9,6 +9,7 @@ from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import SessionId
 from meshinfer.pipeline import waiting_sessions
 from meshinfer.planning.workload import Workload
+from meshinfer.serving.seats import backups
 from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.engine import Step
@@ -20,6 +21,7 @@ from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 def test_full_queue_refuses_new_requests_but_not_answers_that_have_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sixteen answers run at once. Their node is lost, and the new placement runs one session and queues four."""
+    monkeypatch.setattr(backups, "MAX_BACKUPS", 0)  # a backup would keep all sixteen slots
 
     async def scenario(cluster: Cluster) -> None:
         first, _, origin = cluster.nodes
