@@ -50,6 +50,7 @@ def test_snapshots_outlast_the_loss_of_a_node(victim: int) -> None:
         assert instance.placement.snapshots > 0
         lost = cluster.node_of(instance.placement.seats[victim].node_id)
         assert lost is not None
+        await trio.sleep(10)  # for the replicas
         cluster.kill(lost)
         await trio.sleep(30)
         cached = partial(cached_tokens, cluster, cluster.live()[0])
