@@ -1,12 +1,15 @@
 """Failover on real agents: the longest wait for a token of a response that is streamed while a fault happens.
 
     python -m scripts.bench.failover short [--rounds 3]
-    python -m scripts.bench.failover long [--rounds 2] [--words 3000]
+    python -m scripts.bench.failover long [--rounds 3] [--words 3000]
+    python -m scripts.bench.failover cost [--rounds 3]
 
     short   SmolLM2-135M on three of five agents, with three clients and prompts of one sentence. The faults are scenarios of
             `./scripts/chaos`, with all its checks; they hit the middle stage.
     long    1.1 billion random 4-bit weights on three of four agents, with one client and a long prompt. The node of the middle
-            stage is killed. Nearly all of this pause is the recomputation of the lost KV cache.
+            stage is killed: with the prefix cache on disk off, with a replica, and with a replica and a standby.
+    cost    The same model on one of two agents, with one thread, so that a core is free. The other agent holds the replica.
+            Requests that are stored alternate with requests that forbid it.
 
 All agents share this machine's cores and its model files, so no layers are transferred.
 """
@@ -17,16 +20,23 @@ import argparse
 import itertools
 import json
 import math
+import os
 import random
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 
 from tokenizers import Tokenizer
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.base.units import MIB
+from meshinfer.base.units import GIB, MIB
+from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.testing.agent_process import RunningAgent
 from meshinfer_testing.chaos import scenarios
 from meshinfer_testing.real_agents import agent_group as agents
-from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group
+from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.chaos_agents import AgentChaos
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench import assets
@@ -39,22 +49,50 @@ FAULTS = {
     "a node leaves (Ctrl-C)": "middle leaves",
 }
 """The scenario of each row."""
-OUTPUT_TOKENS, KILL_AT_EVENT = 32, 4
+NO_STANDBY = "--set=standby=false"
+SETUPS = {"no cache on disk": ("--no-disk-cache", NO_STANDBY), "replica": (NO_STANDBY,), "replica and standby": ()}
+"""The options of all agents, for each row."""
+OUTPUT_TOKENS, KILL_AT_EVENT = 64, 32
+COST_TOKENS = 256
 PATIENCE_SECONDS = 900.0
 MEMORY_BYTES = 768 * MIB
 """Of each agent with the large model. With much more, the planner could move all layers to one node."""
 
 
+class Machines(OneMachine):
+    """Gives all agents further options."""
+
+    def __init__(self, directory: Path, options: Sequence[str]) -> None:
+        super().__init__(directory)
+        self._options = options
+
+    def options(self, name: str) -> tuple[str, ...]:
+        return (*super().options(name), *self._options)
+
+
+@dataclass
+class Response:
+    text: str = ""
+    times: list[float] = field(default_factory=list[float])
+    """Seconds from the request to each event with text."""
+
+    @property
+    def pause(self) -> float:
+        return max(after - before for before, after in itertools.pairwise(self.times))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("prompt", choices=("short", "long"))
+    parser.add_argument("prompt", choices=("short", "long", "cost"))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--words", type=int, default=3000, help="of the long prompt; each is one token")
     given = parser.parse_args()
     if given.prompt == "short":
         short_prompt(given.rounds)
-    else:
+    elif given.prompt == "long":
         long_prompt(given.rounds, given.words)
+    else:
+        cost_of_storing(given.rounds)
 
 
 def short_prompt(rounds: int) -> None:
@@ -81,60 +119,109 @@ def short_prompt(rounds: int) -> None:
 
 
 def long_prompt(rounds: int, words: int) -> None:
-    tokenizer = Tokenizer.from_file(str(assets.large() / "tokenizer.json"))
-    prompt = tokenizer.encode(" ".join(random.Random(0).choices(WORDS, k=words))).ids
-    agents.CONTEXT_TOKENS, agents.CONCURRENCY = len(prompt) + 2 * OUTPUT_TOKENS, 1
-    prefills, pauses = list[float](), list[float]()
-    with agent_group(OneMachine, assets.STORE, 4, MEMORY_BYTES) as group:
-        for _ in range(rounds):
-            group.restart()
-            group.wait_settled()
-            is_cached = len(stages(group)) == 3  # then the prefix cache saves this round its prefill
-            if not is_cached:
+    # Rounds share their beginning, which saves its prefill. Their last block differs, so no round has another's unfinished one.
+    beginning = random_prompt(words - BLOCK_TOKENS, seed=0)
+    prompts = [beginning + random_prompt(BLOCK_TOKENS, seed) for seed in range(1, rounds + 1)]
+    agents.CONTEXT_TOKENS, agents.CONCURRENCY = max(map(len, prompts)) + 2 * OUTPUT_TOKENS, 1
+    title = f"{assets.LARGE_TITLE}, prompt of {words:,} words"
+    header(title, "pause, s", "tokens computed again", "first token of a new prompt, s")
+    texts: set[str] = set()
+    for setup, options in SETUPS.items():
+        runs: list[Response] = []
+        recomputed: list[int] = []
+        with agent_group(partial(Machines, options=options), assets.STORE, 4, MEMORY_BYTES) as group:
+            for prompt in prompts[: 1 if "--no-disk-cache" in options else rounds]:  # without it, a round takes minutes
+                group.restart()
+                group.wait_settled()
                 group.place(group.node_ids()[:3], ModelId(assets.LARGE))
-            group.wait_for_spares()
-            times = token_times(group, prompt)
-            pauses.append(max(after - before for before, after in itertools.pairwise(times)))
-            if not is_cached:
-                prefills.append(times[0])
-    header(f"{assets.LARGE_TITLE}, prompt of {words:,} words", "pause, s", "first token without a fault, s")
-    row("a node is killed (`kill -9`)", spread(pauses), spread(prefills))
+                origin, victim = (group.name_of(node) for node in stages(group)[:2])
+                wait_for_backup(group, options)
+                runs.append(stream(group.agents[origin], prompt, OUTPUT_TOKENS, partial(group.kill, victim)))
+                assert group.agents[victim].node_id not in stages(group), "the response ended before the fault"
+                runners = [runner for agent in group.live().values() for runner in get(agent, "/state")["runners"]]
+                recomputed.append(max(runner["recomputed_tokens"] for runner in runners))
+                note(f"{setup}: pause {runs[-1].pause:.2f} s, first token {runs[-1].times[0]:.1f} s")
+        texts.add(runs[0].text)
+        row(setup, spread(run.pause for run in runs), spread(recomputed, 0), f"{runs[0].times[0]:.1f}")
+    note(f"The first rounds gave {len(texts)} different texts.")
 
 
-def stages(group: AgentGroup[OneMachine]) -> list[NodeId]:
+def wait_for_backup(group: AgentGroup[Machines], options: Sequence[str]) -> None:
+    """Wait until the node without a seat has a standby for the middle stage or, if standbys are off, a spare runner."""
+    agent, middle = next(iter(group.live().values())), stages(group)[1]
+
+    def has_standby() -> bool:
+        return any(
+            each["node_id"] == middle and each["seats"][0]["standby"] == "ready"
+            for each in get(agent, "/topology/losses")["failovers"]
+        )
+
+    if NO_STANDBY not in options:
+        wait_for("a standby is loaded", agents.PLACE_SECONDS, has_standby)
+    group.wait_for_spares()
+
+
+def cost_of_storing(rounds: int) -> None:
+    agents.CONTEXT_TOKENS, agents.CONCURRENCY = 2 * COST_TOKENS + OUTPUT_TOKENS, 1
+    os.environ["MESHINFER_THREADS"] = "1"
+    runs: dict[bool, list[Response]] = {False: [], True: []}
+    with agent_group(partial(Machines, options=(NO_STANDBY,)), assets.STORE, 2, 2 * GIB) as group:
+        group.place(group.node_ids()[:1], ModelId(assets.LARGE))
+        group.wait_for_spares()
+        agent = group.agents["n0"]
+        stream(agent, random_prompt(COST_TOKENS, seed=0), OUTPUT_TOKENS)  # warm-up
+        for number in range(1, 2 * rounds + 1):
+            stores = number % 4 in (1, 0)  # ABBA, against drift
+            runs[stores].append(stream(agent, random_prompt(COST_TOKENS, number), COST_TOKENS, stores=stores))
+        assert all(node["size_bytes"] for node in get(agent, "/cache")["nodes"]), "nothing was replicated"
+    header(
+        f"{assets.LARGE_TITLE}, one thread, {COST_TOKENS} + {COST_TOKENS} tokens",
+        "prefill, tokens/s",
+        "decode, tokens/s",
+    )
+    for stores, each in runs.items():
+        prefill = spread(COST_TOKENS / run.times[0] for run in each)
+        decode = spread(((len(run.times) - 1) / (run.times[-1] - run.times[0]) for run in each), 2)
+        row("written and replicated" if stores else "`Cache-Control: no-store`", prefill, decode)
+
+
+def random_prompt(words: int, seed: int) -> list[int]:
+    tokenizer = Tokenizer.from_file(str(assets.large() / "tokenizer.json"))
+    return tokenizer.encode(" ".join(random.Random(seed).choices(WORDS, k=words))).ids
+
+
+def stages(group: AgentGroup[Machines]) -> list[NodeId]:
     """The node of each stage."""
     instances = agents.instances(next(iter(group.live().values())))
     return [seat["node_id"] for instance in instances for seat in instance["placement"]["seats"]]
 
 
-def token_times(group: AgentGroup[OneMachine], prompt: Sequence[int]) -> list[float]:
-    """Stream a response and kill the middle stage meanwhile. Returns the seconds from the request to each token."""
-    nodes = stages(group)
-    url, victim = group.agents[group.name_of(nodes[0])].url, group.name_of(nodes[1])
+def stream(
+    agent: RunningAgent,
+    prompt: Sequence[int],
+    tokens: int,
+    fault: Callable[[], None] = lambda: None,
+    *,
+    stores: bool = True,
+) -> Response:
+    """Stream a completion, and call `fault` at its event `KILL_AT_EVENT`. Measurements of `/bench` would never be stored."""
     # Sampled, because the greedy token of random weights may have no text, and then causes no event.
-    body = {
-        "model": assets.LARGE,
-        "prompt_ids": prompt,
-        "output_tokens": OUTPUT_TOKENS,
-        "temperature": 1,
-        "stream": True,
-    }
-    with HTTP.stream("POST", f"{url}/bench/completions", json=body, timeout=PATIENCE_SECONDS) as response:
+    sampling = {"temperature": 1, "seed": 0, "ignore_eos": True}
+    body = {"model": assets.LARGE, "prompt": prompt, "max_tokens": tokens, "stream": True, **sampling}
+    url, headers = f"{agent.url}/v1/completions", {} if stores else {"Cache-Control": "no-store"}
+    result, began = Response(), time.monotonic()
+    with HTTP.stream("POST", url, json=body, headers=headers, timeout=PATIENCE_SECONDS) as response:
         if response.is_error:
             raise SystemExit(response.read().decode())
-        events = (
-            json.loads(line.removeprefix("data: ")) for line in response.iter_lines() if line.startswith("data: {")
-        )
-        for number, event in enumerate(events, 1):
+        for line in filter(lambda line: line.startswith("data: {"), response.iter_lines()):
+            event = json.loads(line.removeprefix("data: "))
             assert "error" not in event, event
-            if "token_seconds" in event:
-                note(f"{event}")
-                assert nodes[1] not in event["node_ids"], "the response ended before the fault"
-                return event["token_seconds"]
-            if number == KILL_AT_EVENT:
-                assert stages(group) == nodes, "a failover happened before the fault; is the machine idle?"
-                group.kill(victim)
-    raise SystemExit("The response ended without its result.")
+            if text := event["choices"][0]["text"]:
+                result.text += text
+                result.times.append(time.monotonic() - began)
+                if len(result.times) == KILL_AT_EVENT:
+                    fault()
+    return result
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""GGUF models on three real agents: the prefix cache survives a restart of all nodes, and its replicas the loss of one."""
+"""Both engines on three real agents: the prefix cache survives a restart of all nodes, and its replicas the loss of one."""
 
 from __future__ import annotations
 
@@ -12,32 +12,52 @@ import pytest
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import end
+from meshinfer_testing.text import write_tiny_text
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, client, get, instances, local_mesh, wait_until
 from tests.engine.llama.tiny_models import tiny_model
+from tests.engine.mlx.every_model import write_weights
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 MODEL = "tiny"
 LAYERS = {"ada": 4, "bob": 4, "cy": 4}
-RECIPES = {"dense": "llama", "hybrid": "qwen35"}
+ARCHITECTURES = {"mlx-dense": "llama", "mlx-hybrid": "qwen3_5", "llama-dense": "llama", "llama-hybrid": "qwen35"}
 CONTEXT_TOKENS = 10240
 ANSWER_TOKENS = 400
 """Enough to kill a node before the end."""
 
 
-@pytest.fixture(params=RECIPES)
+def write_model(engine: str, architecture: str, directory: Path) -> Path:
+    layers = sum(LAYERS.values())
+    if engine == "llama":
+        return tiny_model(architecture, directory, layers=layers, keys={"context_length": 16384})
+    write_tiny_text(directory)
+    write_weights(directory, architecture, vocab_size=272, num_hidden_layers=layers, max_position_embeddings=16384)
+    return directory
+
+
+@pytest.fixture(params=ARCHITECTURES)
 def mesh(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh]:
     monkeypatch.setenv("MESHINFER_THREADS", "1")
-    file = tiny_model(RECIPES[request.param], tmp_path / "source", layers=12, keys={"context_length": 16384})
-    pull(str(file), ModelStore(tmp_path / "store"), lambda _: None, MODEL)
-    options = ("--memory", "2GiB", "--kv-cache-type", "f32", "--verbose")  # 16 bits can turn a near tie
+    engine = request.param.partition("-")[0]
+    source = write_model(engine, ARCHITECTURES[request.param], tmp_path / "source")
+    pull(str(source), ModelStore(tmp_path / "store"), lambda _: None, MODEL)
+    options = (
+        "--memory",
+        "2GiB",
+        "--engine",
+        engine,
+        "--kv-cache-type",
+        "f32",
+        "--verbose",
+    )  # 16 bits can turn a near tie
     with local_mesh(tmp_path, tmp_path / "store", tuple(LAYERS), *options) as started:
         yield started
 
 
 def place(mesh: LocalMesh, layers: dict[str, int]) -> list[str]:
     """The names of the seats' nodes."""
-    instance = mesh.place("ada", len(layers), CONTEXT_TOKENS, layers, model_id=MODEL, engine="llama")
+    instance = mesh.place("ada", len(layers), CONTEXT_TOKENS, layers, model_id=MODEL)
     return [mesh.names_by_id()[seat["node_id"]] for seat in instance["placement"]["seats"]]
 
 
