@@ -265,7 +265,6 @@ def _work(
         lambda done, total, following: agent.send(Loading(done, total, following)),
         lambda: not files_stored.is_set(),
     )
-    _use_disk(stepper, load)
     messages.stage = stepper
     memory = stepper.read_memory()
     agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began, stepper.block_format))
@@ -276,8 +275,10 @@ def _work(
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
+        loop = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars)
+        _use_disk(stepper, load)  # only now: llama.cpp takes another KV format with the loop's limits
         try:
-            rebind = SeatLoop(load, stepper, mailbox, progress, agent.send, grammars).run()
+            rebind = loop.run()
         except SeatStopped:
             stepper.keep_sessions()
             if stepper.writer:
@@ -292,8 +293,8 @@ def _work(
                 f"a rebinding of layers and rank {_share(seat)} to {_share(_seat(load))}",
                 expected="the same layers, rank, model and engine",
             )
+        del loop  # frees its buffers before the next epoch's are allocated
         engine.rebind(load)
-        _use_disk(stepper, load)
 
 
 def _use_disk(stepper: PipelineStage, load: LoadSeat) -> None:

@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 from meshinfer.caches.store import BlockStore
-from meshinfer.wire.runner_control import LoadSeat, StopRunner
+from meshinfer.engine.llama.cuts import layer_count
+from meshinfer.models.formats.gguf import read_header
+from meshinfer.wire.runner_control import Linked, LoadSeat, Rebind, StopRunner
+from tests.engine.llama.stage_kit import write_gguf_model
 from tests.pipeline.pipeline_kit import INSTANCE, PipelineUnderTest, plain_greedy, session, write_tiny_llama
 
 PROMPT = [7 * index % 89 for index in range(150)]
@@ -37,3 +40,21 @@ def test_a_session_that_runs_at_a_stop_is_restored_by_stages_with_other_cuts(tmp
         tokens = origin.tokens(origin.open(session(text, 4, stores_cache=True)))
     assert [token.token_id for token in tokens] == plain_greedy(model, text, 4)
     assert tokens[0].cached_tokens >= 128
+
+
+@pytest.mark.slow
+def test_blocks_are_named_by_the_kv_format_of_their_epoch(tmp_path: Path):
+    """llama.cpp takes another format only with the epoch's limits."""
+    (tmp_path / "model").mkdir()
+    model = write_gguf_model("llama", tmp_path / "model")
+    layers = layer_count(read_header(model / "model.gguf"))
+    with closing(WithStore(model, layers=layers, engines=["llama"], kv_cache="f32")) as pipeline:
+        (runner,), epoch = pipeline.runners, pipeline.epoch + 1
+        runner.send(Rebind(epoch, replace(pipeline.placement, kv_cache="f16"), 0))
+        runner.wait_for_nth(Linked, 2)
+        origin = pipeline.origin()
+        origin.tokens(origin.open(session(PROMPT, 2, stores_cache=True, epoch=epoch)))
+        runner.send(StopRunner())
+        assert runner.wait_exit() == 0
+    with closing(BlockStore(tmp_path / "cache")) as store:
+        assert {entry.kind.format.split()[0] for entry in store.entries("digest", range(1))} == {"f16"}
