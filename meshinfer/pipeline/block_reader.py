@@ -13,6 +13,7 @@ from meshinfer.caches.blocks import Block, BlockName, BlockNames
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import EngineStage, SequenceCache
+    from meshinfer.pipeline.block_queue import BlockQueue
     from meshinfer.pipeline.disk_cache import DiskCache
 
 log = logging.getLogger(__name__)
@@ -40,8 +41,8 @@ class DiskLookup:
 class BlockReader:
     """Reads the blocks of one stage."""
 
-    def __init__(self, stage: EngineStage, disk: DiskCache) -> None:
-        self._stage, self._disk = stage, disk
+    def __init__(self, stage: EngineStage, disk: DiskCache, queue: BlockQueue) -> None:
+        self._stage, self._disk, self._queue = stage, disk, queue
         self._read_bytes = self._read_seconds = 0.0
 
     def positions(self, tokens: Sequence[int], most: int) -> list[int]:
@@ -113,7 +114,7 @@ class BlockReader:
         if cache is None or not read or (with_state and len(read) < len(chain)):
             return None
         if marks_used:
-            disk.store.touch(disk.kind, read)
+            self._queue.touch(read)  # a change of the index may wait for another writer
         return cache
 
     def _ends(self, names: BlockNames) -> list[int]:

@@ -27,12 +27,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, block_start
-from meshinfer.pipeline.block_queue import BlockQueue
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.rolling_snapshots import saved_position
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import SequenceCache
+    from meshinfer.pipeline.block_queue import BlockQueue
     from meshinfer.pipeline.disk_cache import DiskCache
     from meshinfer.pipeline.prefix_cache import KeptCaches, Trace
     from meshinfer.pipeline.stage import PipelineStage
@@ -90,8 +90,8 @@ class _Progress:
 class BlockWriter:
     """Writes the blocks of one stage's sessions. Only the engine thread calls it."""
 
-    def __init__(self, stage: PipelineStage, disk: DiskCache) -> None:
-        self._stage, self._disk, self._queue = stage, disk, BlockQueue(disk)
+    def __init__(self, stage: PipelineStage, disk: DiskCache, queue: BlockQueue) -> None:
+        self._stage, self._disk, self._queue = stage, disk, queue
         self._running: dict[int, _Progress] = {}
         self._ended: deque[_Progress] = deque(maxlen=_MOST_ENDED)
         """Until all their blocks are stored."""

@@ -23,6 +23,7 @@ from typing import Any
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array, EngineStage, SequenceCache
+from meshinfer.pipeline.block_queue import BlockQueue
 from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.block_writer import BlockWriter
 from meshinfer.pipeline.disk_cache import DiskCache
@@ -86,8 +87,8 @@ class PipelineStage(EngineStage):
 
     def use_disk(self, disk: DiskCache) -> None:
         """Keep the prefix cache on disk too, from the next step on."""
-        self.disk, self.writer = disk, BlockWriter(self, disk)
-        self.reader = BlockReader(self, disk)
+        queue = BlockQueue(disk)
+        self.disk, self.writer, self.reader = disk, BlockWriter(self, disk, queue), BlockReader(self, disk, queue)
 
     def set_stage(self, index: int, count: int) -> None:
         """Set the index of this seat's stage and the number of stages. Applies from the next step on."""

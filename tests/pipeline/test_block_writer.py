@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from meshinfer.caches.blocks import Block, BlockNames
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
 from meshinfer.pipeline import block_queue
+from meshinfer.pipeline.block_reader import DiskLookup
 from meshinfer.pipeline.block_writer import RETRY_SECONDS, BlockWriter
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.prompt_lookup import PromptLookup
@@ -145,6 +147,22 @@ def test_a_disk_that_hangs_delays_no_step_and_gets_all_later(slow_disk: Disk, is
     pipeline.flush()
     assert pipeline.stored()[-2:] == ([299, 399] if is_recurrent else [384, 399])
     assert not any(writer.has_work for writer in pipeline.writers)
+
+
+def test_a_restore_does_not_wait_to_record_its_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    with closing(Disk(tmp_path / "cache")) as disk:
+        first = Writing(disk)
+        first.run(asked(1, 1))
+        first.flush()
+        threads: list[threading.Thread] = []
+        monkeypatch.setattr(disk, "touch", lambda *_: threads.append(threading.current_thread()))
+        stage = Writing(disk).stages[0]
+        assert stage.reader
+        assert stage.writer
+        assert stage.reader.read(DiskLookup(PROMPT, 299), 256)
+        assert stage.writer.flush(30)
+    assert len(threads) == 1
+    assert threading.current_thread() not in threads
 
 
 def test_catching_up_writes_nothing_of_a_request_that_forbids_it(slow_disk: Disk):
