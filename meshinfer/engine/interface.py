@@ -345,6 +345,7 @@ class EngineStage(Protocol):
 
         Raises:
             ProtocolError: they are no chain, a payload does not match its layer, or the last block lacks a needed state.
+            OutOfMemory: or MemoryError. The stage stays usable.
         """
         raise NotImplementedError
 

@@ -103,7 +103,7 @@ class BlockReader:
         began, cache = clock(), None
         try:
             cache = self._stage.import_blocks(blocks())
-        except MeshinferError as error:
+        except (MeshinferError, MemoryError) as error:
             if lookup.most >= position:  # else the engine only misses the rest of the chain
                 log.warning("blocks up to position %d cannot be restored: %s", end, error)
                 lookup.most = 0

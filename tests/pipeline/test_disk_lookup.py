@@ -221,9 +221,10 @@ def test_a_block_that_the_engine_refuses_is_deleted(is_recurrent: bool):
     assert not disk.store.has(disk.kind, name, disk.layers)
 
 
-def test_without_memory_for_the_import_a_stage_computes(monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("error", [OutOfMemory, MemoryError])
+def test_without_memory_for_the_import_a_stage_computes(error: type[Exception], monkeypatch: pytest.MonkeyPatch):
     def refuse(_blocks: Any) -> None:
-        raise OutOfMemory("no cells")
+        raise error("no cells")
 
     pipeline = StoringPipeline(is_recurrent=False)
     pipeline.put([550], [550], [550])

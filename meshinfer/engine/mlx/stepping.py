@@ -46,7 +46,7 @@ from meshinfer.engine.mlx.kv_export import (
 )
 from meshinfer.engine.mlx.kv_format import narrow
 from meshinfer.engine.mlx.loader import LoadedSeat
-from meshinfer.engine.mlx.memory import read_memory
+from meshinfer.engine.mlx.memory import read_memory, reporting_out_of_memory
 from meshinfer.engine.mlx.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
@@ -237,7 +237,8 @@ class Stepper(PipelineStage):
             self._layout = layout_of(example)
             self._measure(example.full())
         entry = self.new_cache()
-        import_chain(self.stage, entry, blocks, self._layout)
+        with reporting_out_of_memory():
+            import_chain(self.stage, entry, blocks, self._layout)
         mx.clear_cache()
         return entry
 

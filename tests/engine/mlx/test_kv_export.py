@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from mlx_lm.models.cache import RotatingKVCache
 
-from meshinfer.base.errors import BadInput, ProtocolError
+from meshinfer.base.errors import BadInput, OutOfMemory, ProtocolError
 from meshinfer.caches.blocks import Block, BlockNames
 from meshinfer.engine.mlx.captured_steps import _CapturedStep
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
@@ -203,3 +203,18 @@ def test_payloads_of_another_type_or_of_other_layers_are_refused():
         first.import_blocks([replace(block, payloads=payloads)])
     with pytest.raises(ProtocolError, match="a block of"):
         last.import_blocks([block])
+
+
+def test_an_import_without_memory_leaves_the_stage_usable(monkeypatch: pytest.MonkeyPatch):
+    def refuse(*_):
+        raise RuntimeError("[metal::malloc] Attempting to allocate too much")
+
+    stepper = whole("llama")
+    cache = stepper.new_cache()
+    compute(stepper, cache, PROMPT)
+    chain = chain_of(stepper, cache)
+    with monkeypatch.context() as patch:
+        patch.setattr("meshinfer.engine.mlx.kv_export._joined", refuse)
+        with pytest.raises(OutOfMemory):
+            stepper.import_blocks(chain)
+    assert stepper.import_blocks(chain).length == len(PROMPT)
