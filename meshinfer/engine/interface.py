@@ -311,10 +311,6 @@ class EngineStage(Protocol):
         """
         ...
 
-    def copy_cache(self, session: int, length: int) -> SequenceCache | None:
-        """A detached copy of a session's cache, which has `length` tokens. None if it cannot be copied."""
-        ...
-
     def take_snapshot(self, session: int, length: int) -> Snapshot:
         """A snapshot of a session that has `length` tokens and is alone in its batch. Required with `needs_snapshots`."""
         raise NotImplementedError

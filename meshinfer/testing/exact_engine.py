@@ -267,10 +267,6 @@ class ExactStage(PipelineStage):
         if session in lengths:
             lengths[session] -= count
 
-    def copy_cache(self, session: int, length: int) -> _Cache | None:
-        cache = self._caches.get(session)
-        return cache.copy() if cache and cache.length == length else None
-
     def take_snapshot(self, session: int, length: int) -> _Snapshot:
         cache = self._caches[session]
         assert cache.length == length

@@ -327,10 +327,6 @@ class LlamaStage(PipelineStage):
                     cache.shorten(0)
         return kept
 
-    def copy_cache(self, session: int, length: int) -> KvSequence | None:
-        cache = self._running.get(session)
-        return cache.copy() if cache and cache.length == length else None
-
     def take_snapshot(self, session: int, length: int) -> StateSnapshot:
         del length
         return self._table.snapshot(self._running[session])

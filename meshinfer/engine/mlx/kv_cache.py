@@ -173,15 +173,6 @@ class CacheTable:
             )
         cut_entry(entry, length, self.fresh)
 
-    def copy_of(self, session: int, length: int) -> Entry | None:
-        """A copy of a session's cache; None if it has another length or cannot be extracted from its batch."""
-        found: dict[int, Entry] = {}
-        for entry in self._entries.values():
-            if session in entry.sessions and not entry.prepared:
-                entry.rewind()
-                take_sessions(replace(entry, distinct=list(entry.distinct)), {session: length}, found)
-        return found[session].copy() if found else None
-
     def take_apart(self, positions: Mapping[int, int]) -> dict[int, Entry]:
         """Split the table into one cache per session, and empty it.
 

@@ -208,10 +208,6 @@ class Stepper(PipelineStage):
         with self._without_all_reduce():
             return self.caches.take_apart(lengths)
 
-    def copy_cache(self, session: int, length: int) -> Entry | None:
-        self._forget_decodes()
-        return self.caches.copy_of(session, length)
-
     def take_snapshot(self, session: int, length: int) -> MlxSnapshot:
         return take_snapshot(self.caches.of_session(session), length)
 
