@@ -32,7 +32,7 @@ from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.cache_control import CacheReports
+from meshinfer.serving.caches.control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream

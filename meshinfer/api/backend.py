@@ -13,7 +13,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.cache_control import CacheReports
+from meshinfer.serving.caches.control import CacheReports
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream
@@ -91,7 +91,7 @@ class MemberEntry:
 
 
 class MeshCaches(Protocol):
-    """The prefix caches of the mesh. `serving.cache_control.CacheControl` describes the methods."""
+    """The prefix caches of the mesh. `serving.caches.control.CacheControl` describes the methods."""
 
     async def reports(self, nodes: Collection[NodeId]) -> CacheReports: ...
     async def clear(self, model_id: str, node: NodeId | None) -> CacheReports: ...

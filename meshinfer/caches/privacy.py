@@ -1,6 +1,6 @@
 """Applies the switches and clears of the prefix cache to one node's store, and remembers the mesh's rules.
 
-The agent does this while it runs (`serving.cache_control`), otherwise the command line does. All methods block.
+The agent does this while it runs (`serving.caches.control`), otherwise the command line does. All methods block.
 """
 
 from __future__ import annotations

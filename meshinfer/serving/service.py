@@ -7,8 +7,8 @@ from typing import NamedTuple
 import trio
 
 from meshinfer.base.ids import InstanceId
-from meshinfer.serving.cache_control import CacheControl
 from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.caches.seat_blocks import SeatBlocks
 from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.cache_control import CacheControl
+from meshinfer.serving.caches.control import CacheControl
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.cache_rules import ALL_MODELS
