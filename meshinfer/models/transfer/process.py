@@ -225,6 +225,8 @@ class PieceProcess(PieceTransfers):
             MeshinferError: what the request has raised there.
         """
         with self._calling:
+            if isinstance(request, StopDownload) and self._connection is None:
+                return Done()  # it ended with its process, perhaps in `close`
             try:
                 reply = self._exchange(request, connection)
             except (EOFError, OSError):  # it had nothing to do for a while and ended just now, or was killed
@@ -414,7 +416,7 @@ def main(descriptor: int) -> None:
             if worker is not None and worker.is_busy:
                 continue
             break
-        except EOFError:
+        except (EOFError, OSError):  # a reset, if the agent has ended without reading a reply
             break
         request = REQUESTS.decode(data, MAX_INDEX_BYTES)
         reply: Any = Done()
@@ -425,7 +427,10 @@ def main(descriptor: int) -> None:
                 reply = worker.handle(request, agent.take_connection())
             except MeshinferError as error:
                 reply = Failure(error.code, error.what, error.expected, error.do)
-        agent.send_bytes(ANSWERS.encode(reply))
+        try:
+            agent.send_bytes(ANSWERS.encode(reply))
+        except OSError:  # the agent has ended
+            break
     os._exit(0)  # without waiting for threads
 
 

@@ -19,6 +19,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.transfer import process as piece_process
 from meshinfer.models.transfer.download import PieceFiles
 from meshinfer.models.transfer.process import PieceProcess, StartDownload, StopDownload
+from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_command, start_child
 from meshinfer.wire.messages import Done, ModelInfo
 from meshinfer_testing.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
 from tests.models.layers_kit import Node
@@ -105,3 +106,18 @@ def test_a_download_that_is_stopped_while_it_begins_does_not_go_on(monkeypatch: 
     assert download.wait(0)
     assert asked == [StartDownload, StopDownload]
     process.close()
+
+
+def test_stopping_a_download_starts_no_process() -> None:
+    process = PieceProcess("127.0.0.1")
+    assert process.ask(StopDownload(1)) == Done()
+    was_running = process.is_running
+    process.close()
+    assert not was_running
+
+
+def test_the_process_ends_cleanly_if_the_agent_ends_before_a_reply() -> None:
+    child, (end,) = start_child(module_command(piece_process.__name__, SOCKET_ARGUMENT), sockets=1)
+    with end:
+        MessageSocket(end, 1024).send_bytes(piece_process.REQUESTS.encode(StopDownload(1)))
+    assert child.wait(60) == 0
