@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.base.units import MIB
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.planning.model_card import ModelCard
@@ -202,3 +203,28 @@ async def test_a_session_waits_for_its_own_blocks_and_not_for_others(autojump_cl
         await mesh.ask((*wanted, 1), 1)
         assert mesh.computed[new.node_id] <= BLOCK_TOKENS
         assert sum(each.blocks for each in new.block_store.usage()) < 2 * (len(PROMPT) // BLOCK_TOKENS)
+
+
+@pytest.mark.parametrize(("list_seconds", "step_seconds"), [(2.0, SPEED.step_seconds), (6.0, 10.0)])
+async def test_a_session_waits_for_a_busy_source_to_list_its_blocks(
+    list_seconds: float, step_seconds: float, autojump_clock
+) -> None:
+    async with running(2, DENSE) as mesh:
+        new, old = mesh.cluster.nodes
+        await mesh.place((old, 0, 8))
+        conversation = await mesh.ask(PROMPT, 5)
+        exchange, speed = new.serving.cache_sync.exchange, NodeSpeed(32 * MIB / step_seconds, 1e7 / step_seconds, 0.0)
+        new.serving.this_node.announce(speeds=(KindSpeed("q4g64", speed),))
+        list_blocks = exchange.list_blocks
+
+        async def slowly(node_id, request, timeout_seconds: float):
+            if not request.cursor.serial:
+                await trio.sleep(min(list_seconds, timeout_seconds))
+                if timeout_seconds < list_seconds:
+                    raise DeadlineExceeded("no reply")
+            return await list_blocks(node_id, request, timeout_seconds)
+
+        exchange.list_blocks = slowly
+        await mesh.place((new, 0, 8))
+        await mesh.ask((*conversation, 1), 1)
+        assert mesh.computed[new.node_id] <= BLOCK_TOKENS

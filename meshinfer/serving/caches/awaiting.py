@@ -14,9 +14,9 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
-from meshinfer.base.polling import wait_until
 from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.planning.restore import CacheLag, CacheWait
+from meshinfer.serving.caches.exchange import unless_silent
 from meshinfer.serving.caches.seat_blocks import POLL_SECONDS, REFRESH_SECONDS, SeatBlocks
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.this_node import ThisNode
@@ -29,7 +29,6 @@ log = logging.getLogger(__name__)
 CALL_SECONDS = REFRESH_SECONDS + POLL_SECONDS + 1.0
 CALLS_AT_ONCE = 4
 """Long polls to one node. They take some of its 16 slots for this node's calls."""
-SILENCE_POLL_SECONDS = 0.1
 
 
 class BlockWaits:
@@ -97,7 +96,7 @@ class BlockWaits:
         """One long poll. It ends early if the node falls silent."""
         node_id, mesh, lag = ask.placement.seats[ask.seat_index].node_id, self._node.mesh, CacheLag()
 
-        async def call(scope: trio.CancelScope) -> None:
+        async def call() -> None:
             nonlocal lag
             try:
                 if node_id == self._node.node_id:
@@ -107,12 +106,8 @@ class BlockWaits:
                         lag = decode(CacheLag, await mesh.call(node_id, AWAIT_BLOCKS, encode(ask), CALL_SECONDS))
             except MeshinferError as error:
                 log.info("not waiting for the cached blocks of %s: %s", self._node.called(node_id), error)
-            scope.cancel()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(call, nursery.cancel_scope)
-            await wait_until(lambda: node_id in mesh.doubtful() | mesh.out_of_reach(), SILENCE_POLL_SECONDS)
-            nursery.cancel_scope.cancel()
+        await unless_silent(self._node, node_id, call)
         return lag
 
 

@@ -12,7 +12,7 @@ import logging
 import math
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -22,6 +22,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.caches.blocks import CacheKind
 from meshinfer.models.transfer.blocks import (
@@ -73,6 +74,21 @@ REDIAL_SECONDS = 300.0
 """After a failed dial, which takes 3 s, a node's blocks come in control messages for this long."""
 MOST_PACKED = 2
 """Blocks that stay in memory between the control messages that carry them."""
+SILENCE_POLL_SECONDS = 0.1
+
+
+async def unless_silent(this_node: ThisNode, node_id: NodeId, call: Callable[[], Awaitable[None]]) -> None:
+    """Run a call to a node, and cancel it if that node falls silent. `call` must not raise."""
+    mesh = this_node.mesh
+
+    async def run(scope: trio.CancelScope) -> None:
+        await call()
+        scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run, nursery.cancel_scope)
+        await wait_until(lambda: node_id in mesh.doubtful() | mesh.out_of_reach(), SILENCE_POLL_SECONDS)
+        nursery.cancel_scope.cancel()
 
 
 class BlockExchange:

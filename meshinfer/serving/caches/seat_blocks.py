@@ -25,7 +25,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.restore import CacheLag, prefill_seconds, transfer_seconds
 from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, Key, Want
 from meshinfer.serving.caches.exchange import BlockExchange
-from meshinfer.serving.caches.seat_pull import SeatPull, sources_of
+from meshinfer.serving.caches.seat_pull import LIST_SECONDS, SeatPull, sources_of
 from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import SeatReport
@@ -37,8 +37,10 @@ LOOK_SECONDS = 1.0
 """How often a seat that is not ready yet lists its sources' new blocks."""
 POLL_SECONDS = 0.5
 """The length of a long poll. Raising it delays the detection of a stalled transfer."""
-REFRESH_SECONDS = 3.0
+REFRESH_SECONDS = LIST_SECONDS + 1.0
 """Time limit for listing and comparing before a reply. What is not known by then is not waited for."""
+LEAST_REFRESH_SECONDS = 3.0
+"""That limit for a session whose prefill takes no longer."""
 FOLLOW_SECONDS = 10.0
 """How long a pull follows its sources after its seat became ready, or after a call. The old epoch writes blocks until it ends."""
 RUNNING_SECONDS = 60.0
@@ -113,7 +115,7 @@ class SeatBlocks:
         return encode(await self.hurry(decode(AwaitBlocks, payload)))
 
     async def hurry(self, ask: AwaitBlocks) -> CacheLag:
-        """Fetch the awaited blocks first, if that is faster than computing them. Returns within about `POLL_SECONDS`.
+        """Fetch the awaited blocks first, if that is faster than computing them. Waits up to `POLL_SECONDS` for them.
 
         Raises:
             BadInput: the seat is not this node's. UnknownModel, PeerLost: the model's card is not available.
@@ -140,7 +142,7 @@ class SeatBlocks:
             if ask.awaited == "prompt" and scope in self._jobs
             else self._follow(placement, index)
         )
-        with trio.move_on_after(REFRESH_SECONDS):
+        with trio.move_on_after(self._refresh_seconds(ask, card, stored_tokens)):
             await pull.refresh().wait()
         keys = self._awaited(ask, pull, card)
         lag = await self._lag(ask, pull, keys, card, stored_tokens)
@@ -150,6 +152,15 @@ class SeatBlocks:
         with trio.move_on_after(POLL_SECONDS):
             await pull.wait_for(keys)
         return await self._lag(ask, pull, keys, card, stored_tokens)
+
+    def _refresh_seconds(self, ask: AwaitBlocks, card: ModelCard, stored_tokens: int) -> float:
+        topology = self._node.mesh.topology()
+        if not topology.by_id.keys() >= {*ask.placement.node_ids}:
+            return LEAST_REFRESH_SECONDS
+        if ask.conversation is None:
+            return REFRESH_SECONDS
+        prefill = prefill_seconds(ask.placement, topology, card, stored_tokens, ask.conversation.tokens)
+        return min(max(prefill, LEAST_REFRESH_SECONDS), REFRESH_SECONDS)
 
     def _stored_tokens(self, kind: CacheKind, scope: CacheScope, conversation: Conversation) -> int:
         has = partial(self._node.block_store.has, kind, layers=scope.layers)

@@ -17,7 +17,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
 from meshinfer.serving.caches.catalogue import Key, Want
-from meshinfer.serving.caches.exchange import BlockExchange
+from meshinfer.serving.caches.exchange import BlockExchange, unless_silent
 from meshinfer.serving.caches.pulling import Pull
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.blocks import MAX_LISTED, CacheScope, Cursor
@@ -26,8 +26,9 @@ log = logging.getLogger(__name__)
 
 MOST_SOURCES = 12
 """Nodes that are asked. In a larger mesh, those that run or replicate the model go first, then those with its files."""
-LIST_SECONDS = 1.0
-"""Time limit for one page of a source's list. Raising it lets a frozen node prolong a failover."""
+LIST_SECONDS = 8.0
+"""Time limit for one page of a source's list. A busy node takes seconds, and a frozen one is left out as soon as it falls silent.
+Raising it lets a node whose disk hangs delay the blocks of all others."""
 REST_SECONDS = 5.0
 """How long a source is left out after a failure."""
 MOST_FAILURES = 3
@@ -153,7 +154,7 @@ class SeatPull:
 
             async with trio.open_nursery() as nursery:
                 for node_id in sources:
-                    nursery.start_soon(list_from, node_id)
+                    nursery.start_soon(unless_silent, self._node, node_id, partial(list_from, node_id))
             await pull.compare()
             self._pull, self._cursors = pull, cursors
             for node_id in sorted({want.node_id for want in self.wants} - self._fetching):
