@@ -271,7 +271,6 @@ RENAMED = {
     "mesh.after_suspend": "mesh.membership_driver",
     "mesh.discovery_schedule": "mesh.discovery",
     "serving.seats.vanished_origins": "serving.seats.held_runner",
-    "serving.seats.seat_effects": "serving.seats.ledger",
     "serving.seats.announcements": "serving.seats.service",
     "serving.placement.hand_overs": "serving.placement.repairs",
     "serving.sessions.warm_instances": "serving.placement.instance_choice",

@@ -185,7 +185,7 @@ class ReplicaReport:
     tokens: Count = 0
     """Length of the latest conversation that the seat's node has stored."""
     behind_tokens: Count = 0
-    """The most tokens of one recent conversation that a failover would compute again, although that node has stored them."""
+    """Tokens of the recent conversations that a failover would compute again, although that node has stored them."""
 
 
 @dataclass(frozen=True, slots=True)

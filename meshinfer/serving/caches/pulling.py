@@ -35,8 +35,6 @@ class Pull:
         """In the order in which they are fetched."""
         self.unmet: list[Want] = []
         """Those of the latest comparison that were given up: there was no room, or they arrived damaged."""
-        self.has_missed = False
-        """A block was gone when its turn came."""
 
     @classmethod
     async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> Pull:
@@ -106,7 +104,6 @@ class Pull:
                     "a cached block of %s arrived damaged from %s", batch.kind.model_id, self._node.called(node_id)
                 )
                 self.unmet.append(want)
-            self.has_missed |= outcome == "gone"
             if outcome != "refused":
                 settled.add(want.block.part)
         self.wants = [want for want in self.wants if want.block.part not in settled or want.kind != batch.kind]
