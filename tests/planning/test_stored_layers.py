@@ -18,6 +18,7 @@ from meshinfer.planning.stored_layers import missing_layers, stores, stores_seat
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
+from meshinfer.testing.cluster import at_once
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
@@ -126,6 +127,7 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     )
     this_node: Any = SimpleNamespace(
         node_id=C,
+        in_thread=at_once,
         instances=lambda: [SimpleNamespace(placement=each, state="ready") for each in (first, second)],
         mesh=SimpleNamespace(topology=lambda: topology),
     )

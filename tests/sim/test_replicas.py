@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import random
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -20,7 +21,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches import exchange
 from meshinfer.serving.caches.pulling import Pull
 from meshinfer.serving.caches.replica import POLL_SECONDS, RELIST_SECONDS, Replica
-from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.topology.card import ReplicaReport
 from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, Cursor
 from tests.serving.caches.blocks_kit import KIND, LAYERS, SCOPE, block, chain, holds, write
@@ -222,3 +223,19 @@ async def test_node_whose_cache_is_off_gets_no_replica(autojump_clock: MockClock
         write(source.block_store, chain(1, 300))
         await trio.sleep(5)
         assert chunks(cluster, source) == 0
+
+
+async def test_backups_are_not_computed_on_the_event_loop(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del autojump_clock
+    in_threads: set[bool] = set()
+
+    def note(*_: object) -> None:
+        in_threads.add(any(each.function == at_once.__name__ for each in inspect.stack(0)))
+
+    monkeypatch.setattr("meshinfer.serving.caches.sync.replica_node", note)
+    async with Cluster(random.Random(1)).running(3) as cluster:
+        await cluster.ask(cluster.nodes[0], cluster.request([7], 1, workload=Workload(512, 1)))
+        await cluster.until(lambda: bool(in_threads))
+    assert in_threads == {True}

@@ -41,7 +41,7 @@ class CacheSync:
 
         async with trio.open_nursery() as nursery:
             while True:
-                seats = self._replicated_seats()
+                seats = await self._replicated_seats()
                 for followed in [each for each in running if each not in seats.values()]:
                     running.pop(followed)[1].cancel()
                 for followed in seats.values():
@@ -56,17 +56,21 @@ class CacheSync:
                 self.exchange.drop_abandoned()
                 await sleep_to_tick(LOOK_SECONDS)
 
-    def _replicated_seats(self) -> dict[tuple[PlacementId, int], _Followed]:
+    async def _replicated_seats(self) -> dict[tuple[PlacementId, int], _Followed]:
         """The sources and scopes that this node follows, by placement id and seat index."""
-        if not self._node.own_card().stores_cache:
-            return {}
-        cards = self._node.mesh.topology().nodes
-        seats = [
-            ((placement.placement_id, index), (seat.node_id, CacheScope.of_seat(placement, index)))
-            for placement in (instance.placement for instance in self._node.instances())
-            for index, seat in enumerate(placement.seats)
-            if seat.node_id != self._node.node_id
-            and self.exchange.may_fetch_from(seat.node_id)
-            and replica_node(placement, index, cards) == self._node.node_id
+        own_id, cards = self._node.node_id, self._node.mesh.topology().nodes
+        candidates = [
+            (instance.placement, index)
+            for instance in self._node.instances()
+            for index, seat in enumerate(instance.placement.seats)
+            if seat.node_id != own_id and self.exchange.may_fetch_from(seat.node_id)
         ]
-        return dict(seats[:MOST_REPLICAS])
+
+        def followed() -> dict[tuple[PlacementId, int], _Followed]:
+            own = [(each, index) for each, index in candidates if replica_node(each, index, cards) == own_id]
+            return {
+                (each.placement_id, index): (each.seats[index].node_id, CacheScope.of_seat(each, index))
+                for each, index in own[:MOST_REPLICAS]
+            }
+
+        return await self._node.in_thread(followed) if candidates else {}  # 7 ms a seat among 1,000 nodes

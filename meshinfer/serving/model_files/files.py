@@ -384,7 +384,8 @@ async def keep_spare_copies(this_node: ThisNode, copy: Callable[[Placement, int,
             placement = instance.placement
             if instance.state != "ready":
                 continue
-            for start, end in spare_copies(placement, this_node.node_id, this_node.mesh.topology().nodes):
+            cards = this_node.mesh.topology().nodes
+            for start, end in await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards)):
                 layers = placement.model_digest, start, end
                 if trio.current_time() < retry_at.get(layers, 0.0):
                     continue
