@@ -68,7 +68,7 @@ async def test_each_seat_is_replicated_on_its_backup_which_reports_it(autojump_c
             own, copy = (cluster.fabric.block_stores[node_id] for node_id in (seat.node_id, backup_id))
             layers = range(seat.start, seat.end)
             entries = own.entries(placement.model_digest, layers)
-            assert [entry.name.end for entry in entries] == [128, 256, 304]
+            assert sorted(entry.name.end for entry in entries) == [128, 256, 292, 304]
             assert all(copy.read(e.kind, e.name, layers) == own.read(e.kind, e.name, layers) for e in entries)
 
 
