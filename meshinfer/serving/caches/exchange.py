@@ -213,7 +213,7 @@ class BlockExchange:
         offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
         offer = with_host_first(offer, self._node.mesh.best_host(node_id))
         number, directory = next(self._numbers), str(self._store.directory.absolute())
-        ask = partial(trio.to_thread.run_sync, process.ask, abandon_on_cancel=True)
+        look = partial(process.ask, LookAtBlocks(number))
         is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01
 
         def start() -> None:
@@ -231,7 +231,8 @@ class BlockExchange:
             await trio.to_thread.run_sync(start, abandon_on_cancel=True)
             while not report.is_over:
                 await trio.sleep(seconds if network_share == 1 else BUSY_LOOK_SECONDS)
-                report, seconds = await ask(LookAtBlocks(number)), min(1.5 * seconds, 0.05)
+                report = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
+                seconds = min(1.5 * seconds, 0.05)
         finally:
             if not report.is_over:  # in a thread, because a cancelled task must not wait
                 threading.Thread(target=stop, name="end of a download", daemon=True).start()
