@@ -259,6 +259,8 @@ def replica_lines(answer: Any) -> Iterator[str]:
     for each in answer["replicas"] if len(names) > 1 and answer["mesh_enabled"] else ():
         holder, behind = each["replica_node_id"], each["behind_tokens"]
         state = "not started" if behind is None else f"{behind:,} tokens behind" if behind else "up to date"
+        if each["tokens"] == behind == 0:  # also after a clear of the backup alone, which is not "up to date"
+            state = "empty"
         where = f"on {names.get(holder, 'another node')}, {state}" if holder else "none"
         layers = format_layers([(each["start"], each["end"])])
         yield f"{each['model_id']}, {layers} of {names.get(each['node_id'], 'a further GPU')}: {where}"
