@@ -450,6 +450,8 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
             do=f"`meshinfer unload {model} --api {api}` first",
         )
     cached = _in_hub_cache(store, ModelId(model))
+    if api and model in stored:  # first, because the agent refuses to clear a model that it no longer knows
+        _clear_cache_of(ModelId(model), api, api_key)
     try:
         store.remove(ModelId(model))
     except UnknownModel as error:
@@ -459,7 +461,8 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
             ) from error
         raise UnknownModel(error.what, do="`meshinfer models list` shows the models of this node") from error
     _wait_for_agent(api, api_key, ModelId(model), "")
-    _clear_cache_of(ModelId(model), place, api, api_key)
+    if api is None:
+        clear_in_home(place, model, on_mesh=True)
     err.print(f"Deleted {model} from this node.")
     if cached:
         command = f"{hf_command()} cache rm model/{cached}"
@@ -468,16 +471,15 @@ def remove_model(model: ModelArgument, home: HomeOption = None, api_key: ApiKeyO
         )
 
 
-def _clear_cache_of(model_id: ModelId, home: Path, api: str | None, api_key: str) -> None:
-    """Clear a deleted model's prefix cache on all nodes, unless another one is known to have the whole model."""
-    if api is None:
-        clear_in_home(home, model_id, on_mesh=True)
-        return
+def _clear_cache_of(model_id: ModelId, api: str, api_key: str) -> None:
+    """Clear a model's prefix cache on all nodes, unless another one is known to have the whole model."""
     try:
         here = own_node_ids(api, api_key)
         entries = (each for each in get(api, api_key, "/models")["models"] if each["model_id"] == model_id)
         if not any(set(each["node_ids"]).difference(here, each.get("part_bytes", ())) for each in entries):
             delete(api, api_key, f"/cache?model={quote(model_id)}")
+    except UnknownModel:
+        return  # an incomplete download, of which no live node has a cache
     except MeshinferError:
         note = f"Other nodes may still have its prefix cache. `meshinfer cache clear {model_id}` deletes that."
         err.print(note, style="yellow", soft_wrap=True)

@@ -6,19 +6,23 @@ import json
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 import trio
 from typer.testing import CliRunner
 
-from meshinfer.base.errors import DeadlineExceeded
+from meshinfer.base.errors import DeadlineExceeded, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.blocks import Block, BlockNames, CacheKind
 from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore, CacheLimits, cache_directory
+from meshinfer.cli import models
 from meshinfer.cli.app import app
 from meshinfer.cli.cache import replica_lines
 from meshinfer.cli.settings_file import settings_of
 from meshinfer.cli.status import pauses
+from meshinfer.models.pull import pull
 from meshinfer_testing.backend import NODE_IDS
+from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 from tests.api.api_server import running
 
 
@@ -68,12 +72,33 @@ async def test_a_clear_names_the_nodes_that_it_did_not_reach(tmp_path: Path) -> 
     assert "laptop-2 was not reached" in output
 
 
+def test_rm_clears_the_mesh_while_the_agent_knows_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, cleared = models.store_of(tmp_path / "home"), []
+    pull(str(write_tiny_model(tmp_path / "source")), store, lambda _: None, "tiny", describe=describe_tiny)
+
+    def delete(_url: str, _api_key: str, path: str) -> None:
+        if not store.held():
+            raise UnknownModel("no node has tiny or a cache of it")
+        cleared.append(path)
+
+    answers = {"/node_id": "a", "/models": {"models": []}, "/instance": {"instances": []}}
+    monkeypatch.setattr(models, "api_of", lambda _: "agent")
+    monkeypatch.setattr(models, "own_node_ids", lambda *_: {"a"})
+    monkeypatch.setattr(models, "get", lambda _url, _api_key, path: answers[path])
+    monkeypatch.setattr(models, "delete", delete)
+    models.remove_model("tiny", tmp_path / "home")
+    assert (cleared, store.held()) == (["/cache?model=tiny"], ())
+
+
 def test_replicas_and_pauses_are_told_in_names() -> None:
     nodes = {"a": {"node_id": "a", "name": "anna"}, "b": {"node_id": "b", "name": "ben"}}
     both = {"model_id": "tiny", "node_id": "a"}
-    replica = both | {"start": 0, "end": 3, "replica_node_id": "b", "behind_tokens": 1280}
+    replica = both | {"start": 0, "end": 3, "replica_node_id": "b", "tokens": 2000, "behind_tokens": 1280}
     answer = {"mesh_enabled": True, "nodes": nodes.values(), "unreached": [], "replicas": [replica]}
     assert list(replica_lines(answer)) == ["tiny, layers 0 to 2 of anna: on ben, 1,280 tokens behind"]
+    for tokens, state in ((2000, "up to date"), (0, "empty")):
+        replica.update(tokens=tokens, behind_tokens=0)
+        assert list(replica_lines(answer)) == [f"tiny, layers 0 to 2 of anna: on ben, {state}"]
     seats = [{"backup_node_id": "b", "has_replica": True, "behind_tokens": 0, "standby": "ready"}]
     assert list(pauses([both | {"pause_seconds": seconds, "seats": seats} for seconds in (1.8, None)], nodes)) == [
         "without anna, tiny pauses for about 2 s: ben is on standby and has a replica of its cache"
