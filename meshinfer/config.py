@@ -120,9 +120,9 @@ class Settings:
     disk_cache: bool = field(default=True, kw_only=True)
     """Keep the prefix cache, and replicas of other nodes' caches, on this node's disk. Off deletes what is stored."""
     disk_cache_bytes: int = field(default=0, kw_only=True)
-    """Its size limit. 0: a tenth of the disk, at most 50 GiB."""
+    """Size limit of the prefix cache on disk. 0: a tenth of the disk, at most 50 GiB."""
     disk_cache_seconds: float = field(default=MAX_AGE_SECONDS, kw_only=True)
-    """A block is deleted after this time without a use. 0: never."""
+    """Delete cached prefixes from the disk after this time without a use. 0: never."""
 
     # --- placement ---
     context_tokens: int = 4096

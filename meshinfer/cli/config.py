@@ -52,6 +52,8 @@ _ZERO_MEANS = {
     "keep_alive_seconds": "never unload",
     "leave_at_battery_percent": "never",
     "request_deadline_seconds": "no limit",
+    "disk_cache_bytes": "automatic",
+    "disk_cache_seconds": "never delete",
     "listen_port": "any free port",
     "api_port": "any free port",
 }

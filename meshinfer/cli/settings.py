@@ -174,7 +174,8 @@ def format_value(field: str, value: Any) -> str:
         short = format_bytes(value).replace(".00 ", " ").replace(".0 ", " ").replace(" ", "")
         return short if parse_bytes(short) == value else str(value)
     if value and field.endswith("_seconds"):
-        unit, seconds = next((each for each in (("h", 3600), ("m", 60)) if value % each[1] == 0), ("s", 1))
+        units = (("d", 86400), ("h", 3600), ("m", 60))
+        unit, seconds = next((each for each in units if value % each[1] == 0), ("s", 1))
         return f"{value / seconds:.10g}{unit}"
     return "" if value is None else f"{value:.10g}" if isinstance(value, float) else str(value)
 
@@ -221,6 +222,8 @@ def _number(field: str, kind: Any, text: str) -> float:
                 raise _wrong(field, text, "a size from 1MiB on, such as 20GiB, or 0 for the default")
         elif field.endswith("_seconds"):
             value = seconds_or_zero(text)
+            if field == "disk_cache_seconds" and value and not text[-1].isalpha():  # 7 would be seconds, not days
+                raise _wrong(field, text, "a number with a unit, such as 12h or 7d, or never")
         elif text.endswith("%") and field in {"memory_reserve", "leave_at_battery_percent"}:
             value = float(text[:-1]) / (100 if field == "memory_reserve" else 1)
         elif field.endswith("_tokens") and text[-1:].lower() == "k":

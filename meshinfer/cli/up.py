@@ -355,7 +355,7 @@ def up(
             "--disk-cache-size",
             metavar="SIZE",
             show_default="a tenth of the disk, at most 50GiB",
-            help="Size limit of the prefix cache on disk, such as 20GiB; also MESHINFER_DISK_CACHE_SIZE.",
+            help="Size limit of the prefix cache on disk, such as 20GiB; also MESHINFER_DISK_CACHE_SIZE. 0: the default.",
         ),
     ] = None,
     disk_cache_age: Annotated[

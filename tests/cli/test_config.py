@@ -178,6 +178,8 @@ def test_amounts_are_shown_as_they_were_written(home: Path, name: str, text: str
 
 def test_special_values_are_explained(home: Path, monkeypatch: pytest.MonkeyPatch):
     assert "0 (automatic)" in config().stdout
+    assert config("get", "disk_cache_age").stdout == "7d\n"
+    assert config("set", "disk_cache_size", "0").stderr == "disk_cache_size = 0 (automatic)\n"
     assert config("set", "keep_alive", "-1").stderr == "keep_alive = -1 (never unload)\n"
     assert (
         settings_of(home).keep_alive_seconds == started_with(monkeypatch, "--keep-alive", "-1").keep_alive_seconds == 0

@@ -79,6 +79,8 @@ def test_the_owner_can_let_the_machine_sleep(
         ({}, ["--no-disk-cache", "--disk-cache-size", "0"], CacheLimits(enabled=False)),
         ({}, ["--disk-cache-size", "20"], None),
         ({}, ["--disk-cache-age", "soon"], None),
+        ({}, ["--disk-cache-age", "7"], None),
+        ({}, ["--disk-cache-age", "0"], CacheLimits(max_age_seconds=0)),
     ],
 )
 def test_the_owner_can_limit_the_cache_on_disk(
