@@ -13,7 +13,7 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import KIB
-from meshinfer.caches.blocks import BlockName
+from meshinfer.caches.blocks import BlockName, BlockNames
 from meshinfer.caches.store import CacheLimits
 from meshinfer.models.transfer.blocks import pack
 from meshinfer.planning.replicas import replica_node
@@ -93,6 +93,19 @@ async def test_latest_conversation_comes_first_and_parents_before_children(autoj
             assert await pull.fetch_batch(node.node_id, 1.0)
         assert holds(taker.block_store, [*old, *new])
         assert not taker.block_store.entries(KIND.model_digest, range(4, 8))
+
+
+async def test_overlapping_blocks_count_once_in_the_lag(autojump_clock: MockClock) -> None:
+    del autojump_clock
+    async with Cluster(random.Random(1)).running(2) as cluster:
+        source, taker = cluster.nodes
+        names = BlockNames([1] * 300)
+        for end in (200, 280, 300):
+            write(source.block_store, names.chain(end), SCOPE.layers)
+        pull = await Pull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
+        await pull.list_from(source.node_id, Cursor(), 0.0, 1.0)
+        await pull.compare()
+        assert pull.behind_tokens == 300
 
 
 async def test_long_lists_and_large_blocks_come_in_several_messages(autojump_clock: MockClock) -> None:

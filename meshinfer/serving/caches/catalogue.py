@@ -198,7 +198,10 @@ class Catalogue:
         """Tokens of the recent conversations that are computed again while these blocks are missing."""
         recent = [want for want in wants if want.block.used_at >= self.used_at - RECENT_SECONDS]
         names = {want.key.name for want in recent if not want.key.name.with_state}
-        in_all = sum(name.end - name.start for name in names)
+        full = [name for name in names if name.end % BLOCK_TOKENS == 0]
+        # Partial blocks overlap the longest one with the same parent.
+        longest = {name.parent: name.end % BLOCK_TOKENS for name in sorted(names, key=lambda name: name.end)}
+        in_all = BLOCK_TOKENS * len(full) + sum(longest.values())
         return max([in_all, *(want.behind_tokens for want in recent)])
 
     def _note(self, key: Key, series: str) -> _Known:
