@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from meshinfer.base.errors import OutOfMemory
 from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, block_start
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.rolling_snapshots import saved_position
@@ -321,5 +322,5 @@ class BlockWriter:
     def _export(self, source: Any, length: int, name: BlockName) -> Sequence[bytes | memoryview] | None:
         try:
             return self._stage.export_block(source, length, name.end, with_state=name.with_state)
-        except MemoryError:
+        except (MemoryError, OutOfMemory):
             return None

@@ -219,12 +219,15 @@ class Stepper(PipelineStage):
         if not self.block_format:
             return None
         if isinstance(source, Entry):
-            return export_payloads(self.stage, source, 0, length, end, with_state=with_state)
-        if self._is_in_step or source not in self.batches():
+            entry, row = source, 0
+        elif self._is_in_step or source not in self.batches():
             return None
-        self._take_next()  # its caches wait for an input that has not come yet
-        entry = self.caches.of_session(source)
-        return export_payloads(self.stage, entry, entry.sessions.index(source), length, end, with_state=with_state)
+        else:
+            self._take_next()  # its caches wait for an input that has not come yet
+            entry = self.caches.of_session(source)
+            row = entry.sessions.index(source)
+        with reporting_out_of_memory():
+            return export_payloads(self.stage, entry, row, length, end, with_state=with_state)
 
     def import_blocks(self, blocks: Iterable[Block]) -> Entry:
         if not self._layout:
