@@ -324,7 +324,7 @@ class SeatLoop:
 
     def _linked(self) -> None:
         self._stepper.sessions.count_down(self._now())
-        self._tell(Linked(self._load.epoch))
+        self._tell(Linked(self._load.epoch, self._stepper.block_format))
         if not self._progress.prompt_tokens:  # this delays nobody: meanwhile the origins learn that the seat is ready
             self._warm_up()
         if self._in_group_with:

@@ -186,6 +186,8 @@ class Linked:
     """Every channel that this seat needs is open, so it can run steps."""
 
     epoch: Epoch
+    block_format: Annotated[str, sized(0, 256)] = ""
+    """As in `Loaded`. An epoch with another KV format changes it."""
 
 
 @dataclass(frozen=True, slots=True)

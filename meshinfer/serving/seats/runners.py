@@ -381,6 +381,7 @@ class SeatRunners:
         if is_of_another_epoch(message, held.key):
             log.debug("seat %s: ignored %r, which is about another epoch", held.key, message)
         elif isinstance(message, Linked):
+            held.block_format = message.block_format
             log.info("seat %s: its channels are open", held.key)
             for channel in dialled_by(held.placement, held.key.seat_index):
                 self._this_node.blocked_paths.opened(held.placement.seats[channel.target].node_id)
