@@ -238,5 +238,10 @@ def node_named(topology: Topology, text: str, param: str) -> NodeId:
     matches = [card.node_id for card in topology.nodes if text in (card.node_id, card.name)]
     if len(matches) != 1:
         what = f"no live node is called {text[:128]!r}" if not matches else f"{len(matches)} nodes are called {text!r}"
-        raise BadParameter(param, what, expected="a node id, or a name that only one node has", do="GET /topology")
+        raise BadParameter(
+            param,
+            what,
+            expected="a node id, or a name that only one node has",
+            do="`meshinfer status` and GET /topology list them",
+        )
     return matches[0]

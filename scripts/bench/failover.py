@@ -136,7 +136,8 @@ def long_prompt(rounds: int, words: int) -> None:
                 group.place(group.node_ids()[:3], ModelId(assets.LARGE))
                 origin, victim = (group.name_of(node) for node in stages(group)[:2])
                 wait_for_backup(group, options)
-                runs.append(stream(group.agents[origin], prompt, OUTPUT_TOKENS, partial(group.kill, victim)))
+                fault = partial(kill_middle, group, stages(group))
+                runs.append(stream(group.agents[origin], prompt, OUTPUT_TOKENS, fault))
                 assert group.agents[victim].node_id not in stages(group), "the response ended before the fault"
                 runners = [runner for agent in group.live().values() for runner in get(agent, "/state")["runners"]]
                 recomputed.append(max(runner["recomputed_tokens"] for runner in runners))
@@ -144,6 +145,11 @@ def long_prompt(rounds: int, words: int) -> None:
         texts.add(runs[0].text)
         row(setup, spread(run.pause for run in runs), spread(recomputed, 0), f"{runs[0].times[0]:.1f}")
     note(f"The first rounds gave {len(texts)} different texts.")
+
+
+def kill_middle(group: AgentGroup[Machines], nodes: Sequence[NodeId]) -> None:
+    assert stages(group) == nodes, "a failover happened before the fault; is the machine idle?"
+    group.kill(group.name_of(nodes[1]))
 
 
 def wait_for_backup(group: AgentGroup[Machines], options: Sequence[str]) -> None:
