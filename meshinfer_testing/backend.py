@@ -24,7 +24,7 @@ from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
-from meshinfer.caches.blocks import Block, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore, CacheLimits
 from meshinfer.models.catalogue import not_in_mesh
@@ -387,7 +387,7 @@ class FakeCaches:
     def fill(self, node: NodeId, model_id: ModelId = MODEL_ID) -> None:
         """Store a block of about 1 MiB."""
         name = BlockNames([1, 2, 3]).name(3)
-        assert self.stores[node].put(Block(CacheKind(model_id, model_id, "mlx", "f16"), name, 0, [bytes(MIB)]))
+        assert self.stores[node].put(KvBlock(CacheKind(model_id, model_id, "mlx", "f16"), name, 0, [bytes(MIB)]))
 
     async def reports(self, nodes: Collection[NodeId]) -> CacheReports:
         await trio.lowlevel.checkpoint()

@@ -15,13 +15,13 @@ from collections.abc import Callable
 import msgspec
 import xxhash
 
-from meshinfer.caches.blocks import Block, BlockName, CacheKind
+from meshinfer.caches.blocks import BlockName, CacheKind, KvBlock
 
 _MAGIC = b"MIKVBLK1"
 _LAYER = struct.Struct("<Q16s")
 
 
-def encode(block: Block) -> list[bytes | memoryview]:
+def encode(block: KvBlock) -> list[bytes | memoryview]:
     """The content of the block's file, in parts. The payloads are not copied."""
     table = (
         _LAYER.pack(len(payload), _checksum(block.kind, block.name, layer, payload))

@@ -60,7 +60,7 @@ class BlockName:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class KvBlock:
     """A block's payloads for a range of layers."""
 
     kind: CacheKind

@@ -18,7 +18,7 @@ from typing import TypeVar
 import msgspec
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, KvBlock
 
 SERIES_LENGTH = 2
 """Rolling snapshots to keep. The latest one may not have reached all stages or replicas."""
@@ -168,7 +168,7 @@ class BlockIndex:
     def serials(self) -> set[int]:
         return {serial for (serial,) in self._connection.execute("SELECT serial FROM blocks")}
 
-    def add(self, block: Block, now: float) -> int:
+    def add(self, block: KvBlock, now: float) -> int:
         """Returns the entry's serial."""
         kind, name, layers = block.kind, block.name, block.layers
         of_kind = (_key(kind), msgspec.json.encode(kind), kind.model_id, kind.model_digest)
@@ -183,7 +183,7 @@ class BlockIndex:
         rows = ((now, key, name.digest, name.with_state) for name in names)
         self._connection.executemany(f"UPDATE blocks SET used_at = MAX(used_at, ?) WHERE {_NAMED}", rows)  # noqa: S608 - constants
 
-    def share(self, block: Block) -> None:
+    def share(self, block: KvBlock) -> None:
         """Take the stored block out of its series if `block` is not of that series: it is needed for longer."""
         query = f"UPDATE blocks SET series = '' WHERE {_NAMED} AND series NOT IN ('', ?)"  # noqa: S608 - constants
         self._connection.execute(query, (_key(block.kind), block.name.digest, block.name.with_state, block.series))
@@ -200,7 +200,7 @@ class BlockIndex:
         )
         self.remove(serial for (serial,) in self._rows(tuple[int], query, model_id, model_digest))
 
-    def shorten_series(self, block: Block) -> None:
+    def shorten_series(self, block: KvBlock) -> None:
         """Remove the snapshots that `block` makes needless."""
         if not block.series:
             return
@@ -216,7 +216,7 @@ class BlockIndex:
             if all(counts[layer] >= SERIES_LENGTH for layer in entry.layers):
                 self.remove([entry.serial])
 
-    def make_room(self, block: Block, capacity_bytes: int, used_at: float) -> bool:
+    def make_room(self, block: KvBlock, capacity_bytes: int, used_at: float) -> bool:
         """Evict blocks that were last used by `used_at` until `block` fits. Roll back if it does not.
 
         A block evicts none of its own chain, and nothing if its parent is missing. So a chain that is larger than the store
@@ -230,7 +230,7 @@ class BlockIndex:
         is_orphan = block.name.parent and gaps(block.layers, (each.layers for each in parents)) == [block.layers]
         return limit_bytes >= 0 and not is_orphan and self.shrink(limit_bytes, block, used_at)
 
-    def shrink(self, limit_bytes: int, spared: Block | None = None, used_at: float = math.inf) -> bool:
+    def shrink(self, limit_bytes: int, spared: KvBlock | None = None, used_at: float = math.inf) -> bool:
         """Evict down to `limit_bytes`, but not the chain of `spared`, nor blocks used after `used_at`. False if that is not enough."""
         leaves = self._leaves(spared)
         while self.size_bytes() > limit_bytes:
@@ -248,7 +248,7 @@ class BlockIndex:
                 break
             self.remove([leaf.serial])
 
-    def _leaves(self, spared: Block | None) -> Iterator[BlockEntry]:
+    def _leaves(self, spared: KvBlock | None) -> Iterator[BlockEntry]:
         """Leaves, the least recently used first. The caller removes each one before it takes the next."""
         allowed = f"NOT (kind_key = ? AND digest IN (?, ?)) AND {_IS_LEAF}"
         chain = (_key(spared.kind), spared.name.parent, spared.name.digest) if spared else (b"", b"", b"")

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from meshinfer.base.ids import ModelId
 from meshinfer.caches import block_file
-from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.caches.index import BlockEntry, BlockIndex, DamagedIndex, ModelUsage, error_code, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
 from meshinfer.caches.storage import DiskStorage, MemoryStorage, Storage, StoreGeneration, StoreState
@@ -104,7 +104,7 @@ class BlockStore:
             return self._capacity_bytes(self.size_bytes)
         return 0
 
-    def put(self, block: Block, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
+    def put(self, block: KvBlock, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
         """Store the layers of `block` that are missing. False if the cache is off or has no room.
 
         Put a chain in its order: a block whose parent is missing evicts nothing, so a full store refuses it.
@@ -144,7 +144,7 @@ class BlockStore:
             return index.ends(kind, layers, names, with_state=with_state)
         return []
 
-    def read(self, kind: CacheKind, name: BlockName, layers: range) -> Block | None:
+    def read(self, kind: CacheKind, name: BlockName, layers: range) -> KvBlock | None:
         """The verified payloads of `layers`, gathered from blocks of any cuts. Deletes a damaged file. See `touch`."""
         with self._tolerant():
             generation = self._current()
@@ -158,7 +158,7 @@ class BlockStore:
                     payloads += self._payloads(generation, entry, kind, name, wanted)
                     series = entry.series
             if len(payloads) == len(layers):
-                return Block(kind, name, layers.start, payloads, series)
+                return KvBlock(kind, name, layers.start, payloads, series)
         return None
 
     def touch(self, kind: CacheKind, names: Sequence[BlockName], used_at: float | None = None) -> None:
@@ -260,7 +260,7 @@ class BlockStore:
             if content is not None:
                 generation.write(name, [content])
 
-    def _add(self, generation: StoreGeneration, block: Block, used_at: float | None, cleared_at: float) -> bool:
+    def _add(self, generation: StoreGeneration, block: KvBlock, used_at: float | None, cleared_at: float) -> bool:
         evicts_until = math.inf if used_at is None else used_at
         with self._writing(generation) as index:  # before the file takes its space
             capacity_bytes = self._capacity_bytes(index.size_bytes())
@@ -385,7 +385,7 @@ def _transaction(generation: StoreGeneration, wait_ms: int, begin: str) -> Gener
         raise DamagedIndex(str(error)) from error
 
 
-def _cut(block: Block, layers: range) -> Block:
+def _cut(block: KvBlock, layers: range) -> KvBlock:
     payloads = block.payloads[layers.start - block.first_layer : layers.stop - block.first_layer]
     return replace(block, first_layer=layers.start, payloads=payloads)
 

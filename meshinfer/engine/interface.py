@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from meshinfer.base.ids import ModelId
-    from meshinfer.caches.blocks import Block
+    from meshinfer.caches.blocks import KvBlock
     from meshinfer.models.pieces import TensorUse
     from meshinfer.pipeline.all_reduce import RankExchange
     from meshinfer.pipeline.channel import Channel
@@ -336,7 +336,7 @@ class EngineStage(Protocol):
         del source, length, end, with_state
         return None
 
-    def import_blocks(self, blocks: Iterable[Block]) -> SequenceCache:
+    def import_blocks(self, blocks: Iterable[KvBlock]) -> SequenceCache:
         """A detached cache from a chain of blocks of this stage's layers and `block_format`. They are read one at a time.
 
         Raises:

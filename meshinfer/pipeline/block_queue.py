@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from meshinfer.caches.blocks import Block, BlockName
+from meshinfer.caches.blocks import BlockName, KvBlock
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.system.priority import lower_thread_priority
 
@@ -49,7 +49,7 @@ class BlockQueue:
         """Whether the block is queued or stored."""
         return name in self._names or self._disk.store.has(self._disk.kind, name, self._disk.layers)
 
-    def put(self, block: Block, cleared_at: float, on_refusal: Callable[[], None]) -> None:
+    def put(self, block: KvBlock, cleared_at: float, on_refusal: Callable[[], None]) -> None:
         """Store a block, as `BlockStore.put` does. `on_refusal` is called on another thread."""
 
         def write() -> None:

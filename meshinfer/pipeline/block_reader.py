@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
-from meshinfer.caches.blocks import Block, BlockName, BlockNames
+from meshinfer.caches.blocks import BlockName, BlockNames, KvBlock
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import EngineStage, SequenceCache
@@ -87,7 +87,7 @@ class BlockReader:
         chain = names.chain(end, with_state=with_state)
         read: list[BlockName] = []
 
-        def blocks() -> Iterator[Block]:
+        def blocks() -> Iterator[KvBlock]:
             for name in chain:
                 if (block := disk.store.read(disk.kind, name, disk.layers)) is None:
                     log.info("the block that ends at %d is damaged or gone", name.end)

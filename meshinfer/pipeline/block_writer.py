@@ -27,7 +27,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import OutOfMemory
-from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, block_start
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.rolling_snapshots import saved_position
 
@@ -313,7 +313,7 @@ class BlockWriter:
     def _copy(self, progress: _Progress, export: _Export, name: BlockName, series: str = "") -> bool:
         if not self._queue.has_room(with_state=name.with_state) or (payloads := export(name)) is None:
             return False
-        block = Block(self._disk.kind, name, self._disk.layers.start, payloads, series)
+        block = KvBlock(self._disk.kind, name, self._disk.layers.start, payloads, series)
         self._queue.put(block, progress.cleared_at, progress.refuse)
         if name.with_state:
             progress.states.append(name)

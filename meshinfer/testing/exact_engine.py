@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import Block, block_start
+from meshinfer.caches.blocks import KvBlock, block_start
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.scheduler import max_step_tokens
@@ -283,7 +283,7 @@ class ExactStage(PipelineStage):
         tokens, state = cache.tokens[block_start(end) : end], cache.digests[end - 1] if with_state else None
         return [encode(_Payload(layer, tokens, state)) for layer in self._layers]
 
-    def import_blocks(self, blocks: Iterable[Block]) -> _Cache:
+    def import_blocks(self, blocks: Iterable[KvBlock]) -> _Cache:
         cache, state = self.new_cache(), None
         for block in blocks:
             given = [decode(_Payload, bytes(data), len(data)) for data in block.payloads]

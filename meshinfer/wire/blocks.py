@@ -143,7 +143,7 @@ MAX_AWAITED_BLOCKS = 6144
 
 
 @dataclass(frozen=True, slots=True)
-class Conversation:
+class ConversationDigests:
     """Names the blocks of a session's input without its tokens, which would not fit into a message."""
 
     tokens: Count
@@ -151,7 +151,7 @@ class Conversation:
     """Of its full blocks."""
 
     @classmethod
-    def of(cls, token_ids: Sequence[int]) -> Conversation:
+    def of(cls, token_ids: Sequence[int]) -> ConversationDigests:
         full = min(len(token_ids) // BLOCK_TOKENS, MAX_AWAITED_BLOCKS)
         chain = BlockNames(token_ids).chain(full * BLOCK_TOKENS) if full else ()
         return cls(len(token_ids), tuple(name.digest for name in chain))
@@ -187,5 +187,5 @@ class AwaitBlocks:
     """It need not be leased yet."""
     seat_index: Count
     awaited: Awaited
-    conversation: Conversation | None = None
+    conversation: ConversationDigests | None = None
     """For `prompt` and `resumed`."""

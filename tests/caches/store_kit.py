@@ -12,7 +12,7 @@ import pytest
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
-from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.caches.limits import reserve_bytes
 from meshinfer.caches.store import BlockStore
 
@@ -36,9 +36,9 @@ def conversation(number: int, blocks: int = 8, shared: int = 0) -> BlockNames:
     return BlockNames([0] * shared * BLOCK_TOKENS + [number] * (blocks - shared) * BLOCK_TOKENS)
 
 
-def block(name: BlockName, layers: range = LAYERS, kind: CacheKind = KIND, series: str = "") -> Block:
+def block(name: BlockName, layers: range = LAYERS, kind: CacheKind = KIND, series: str = "") -> KvBlock:
     payloads = [hashlib.sha256(name.digest + bytes([layer, name.with_state])).digest() for layer in layers]
-    return Block(kind, name, layers.start, payloads, series)
+    return KvBlock(kind, name, layers.start, payloads, series)
 
 
 def put_chain(store: BlockStore, names: BlockNames, layers: range = LAYERS, kind: CacheKind = KIND) -> list[bool]:

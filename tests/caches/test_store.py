@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import Block, BlockNames
+from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore, CacheLimits, ModelUsage
 from tests.caches.store_kit import BLOCK_BYTES, KIND, LAYERS, Clock, block, conversation, put_chain, reach
 
@@ -46,7 +46,7 @@ def test_layers_are_gathered_from_other_cuts_and_stored_once(store: BlockStore) 
 
 
 def test_payloads_may_be_empty(store: BlockStore) -> None:
-    hybrid = Block(KIND, FIRST, 0, [b"", b"keys", b""])
+    hybrid = KvBlock(KIND, FIRST, 0, [b"", b"keys", b""])
     assert store.put(hybrid)
     assert store.read(KIND, FIRST, range(3)) == hybrid
 

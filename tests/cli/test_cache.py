@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from meshinfer.base.errors import DeadlineExceeded, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import Block, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore, CacheLimits, cache_directory
 from meshinfer.cli import models
@@ -33,7 +33,7 @@ def cache(*words: str | Path, exit_code: int = 0) -> str:
 
 
 def put(home: Path, model: str) -> bool:
-    block = Block(CacheKind(ModelId(model), model, "mlx", "f16"), BlockNames([1]).name(1), 0, [bytes(4096)])
+    block = KvBlock(CacheKind(ModelId(model), model, "mlx", "f16"), BlockNames([1]).name(1), 0, [bytes(4096)])
     with closing(BlockStore(cache_directory(home))) as store:
         return store.put(block)
 

@@ -8,14 +8,14 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.ids import ModelId, SessionId
-from meshinfer.caches.blocks import Block, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.pipeline.prefix_cache import Trace
 from meshinfer.pipeline.stage import PipelineStage
 
 KIND = CacheKind(ModelId("tiny"), "digest", "any", "any")
 
 
-def export_chain(stages: Sequence[PipelineStage], tokens: Sequence[int]) -> list[Block]:
+def export_chain(stages: Sequence[PipelineStage], tokens: Sequence[int]) -> list[KvBlock]:
     """The blocks of `tokens` for all layers, from the running session or the entry that begins with them."""
     chain = BlockNames(tokens).chain(len(tokens), with_state=stages[0].needs_snapshots)
     payloads: list[list[bytes | memoryview]] = [[] for _ in chain]
@@ -25,15 +25,15 @@ def export_chain(stages: Sequence[PipelineStage], tokens: Sequence[int]) -> list
             exported = stage.export_block(source, length, name.end, with_state=name.with_state)
             assert exported is not None
             gathered.extend(exported)
-    return [Block(KIND, name, 0, gathered) for name, gathered in zip(chain, payloads, strict=True)]
+    return [KvBlock(KIND, name, 0, gathered) for name, gathered in zip(chain, payloads, strict=True)]
 
 
-def of_layers(chain: Sequence[Block], start: int, end: int) -> list[Block]:
+def of_layers(chain: Sequence[KvBlock], start: int, end: int) -> list[KvBlock]:
     return [replace(block, first_layer=start, payloads=block.payloads[start:end]) for block in chain]
 
 
 def import_chain(
-    stages: Sequence[PipelineStage], edges: Sequence[int], chain: Sequence[Block], tokens: Sequence[int]
+    stages: Sequence[PipelineStage], edges: Sequence[int], chain: Sequence[KvBlock], tokens: Sequence[int]
 ) -> None:
     """Add the chain to the prefix caches of stages whose layers begin and end at `edges`."""
     for stage, (start, end) in zip(stages, itertools.pairwise(edges), strict=True):

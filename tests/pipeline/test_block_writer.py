@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.caches.blocks import Block, BlockNames
+from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
 from meshinfer.pipeline import block_queue
@@ -38,7 +38,7 @@ class Disk(BlockStore):
         self.moves, self.is_full, self.puts = threading.Event(), False, 0
         self.moves.set()
 
-    def put(self, block: Block, *given: Any, **options: Any) -> bool:
+    def put(self, block: KvBlock, *given: Any, **options: Any) -> bool:
         self.moves.wait()
         self.puts += 1
         return not self.is_full and super().put(block, *given, **options)

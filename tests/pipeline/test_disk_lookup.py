@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.base.errors import OutOfMemory, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
-from meshinfer.caches.blocks import BLOCK_TOKENS, Block, BlockNames
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockNames, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.errors import PipelineBroken
@@ -58,7 +58,7 @@ def put_chain(stage: ExactStage, tokens: Sequence[int]) -> None:
     for name in BlockNames(tokens).chain(len(tokens), with_state=stage.needs_snapshots):
         payloads = stage.export_block(cache, len(tokens), name.end, with_state=name.with_state)
         assert payloads is not None
-        assert stage.disk.store.put(Block(stage.disk.kind, name, stage.disk.layers.start, payloads))
+        assert stage.disk.store.put(KvBlock(stage.disk.kind, name, stage.disk.layers.start, payloads))
 
 
 def tamper(stage: ExactStage, end: int, change: Callable[[bytes], bytes | None] = lambda _: None) -> None:
@@ -263,7 +263,7 @@ def test_the_prefix_cache_makes_room_before_the_import(monkeypatch: pytest.Monke
     stage, held = pipeline.stages[2], []
     real = stage.import_blocks
 
-    def watch(blocks: Iterable[Block]) -> Any:
+    def watch(blocks: Iterable[KvBlock]) -> Any:
         held.append(sum(len(entry.tokens) for entry in stage.sessions.entries))
         return real(blocks)
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from meshinfer.caches.blocks import Block
+from meshinfer.caches.blocks import KvBlock
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.exact_answers import exact_answer
@@ -70,7 +70,7 @@ async def restart_after_a_turn(mesh: Mesh) -> tuple[int, ...]:
 def delay_imports(monkeypatch: pytest.MonkeyPatch, block_seconds: Iterator[float]) -> None:
     real = TimedStage.import_blocks
 
-    def delayed(stage: TimedStage, blocks: Iterable[Block]) -> Iterator[Block]:
+    def delayed(stage: TimedStage, blocks: Iterable[KvBlock]) -> Iterator[KvBlock]:
         for block in blocks:
             stage.warm_up(int(next(block_seconds, 0) / SPEED.prefill_seconds_per_token))
             yield block

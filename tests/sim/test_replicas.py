@@ -19,7 +19,7 @@ from meshinfer.models.transfer.blocks import pack
 from meshinfer.planning.replicas import replica_node
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches import exchange
-from meshinfer.serving.caches.pulling import Pull
+from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.caches.replica import POLL_SECONDS, RELIST_SECONDS, Replica
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.topology.card import ReplicaReport
@@ -82,7 +82,7 @@ async def test_latest_conversation_comes_first_and_parents_before_children(autoj
             write(ben.block_store, names, range(3, 8))
             await trio.sleep(5)
         write(taker.block_store, new, range(1))
-        pull = await Pull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
+        pull = await BlockPull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
         for node in (anna, ben):
             await pull.list_from(node.node_id, Cursor(), 0.0, 1.0)
         await pull.compare()
@@ -102,7 +102,7 @@ async def test_overlapping_blocks_count_once_in_the_lag(autojump_clock: MockCloc
         names = BlockNames([1] * 300)
         for end in (200, 280, 300):
             write(source.block_store, names.chain(end), SCOPE.layers)
-        pull = await Pull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
+        pull = await BlockPull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
         await pull.list_from(source.node_id, Cursor(), 0.0, 1.0)
         await pull.compare()
         assert pull.behind_tokens == 300

@@ -56,7 +56,7 @@ class UnreachedNode(TypedDict):
     reason: str
 
 
-class Replica(TypedDict):
+class ReplicaRow(TypedDict):
     """The second copy of the KV cache of layers `[start, end)`, which `node_id` runs.
 
     `tokens` is the length of the latest conversation there, and `behind_tokens` the most that the replica lacks of a recent one.
@@ -78,7 +78,7 @@ class CacheAnswer(TypedDict):
     mesh_enabled: bool
     nodes: list[NodeCache]
     unreached: list[UnreachedNode]
-    replicas: list[Replica]
+    replicas: list[ReplicaRow]
 
 
 class _ClearQuery(BaseModel):
@@ -162,9 +162,9 @@ class CacheApi(Endpoints):
             }
         )
 
-    def _replicas(self) -> list[Replica]:
+    def _replicas(self) -> list[ReplicaRow]:
         topology = self._backend.topology()
-        replicas: list[Replica] = []
+        replicas: list[ReplicaRow] = []
         for instance in self._backend.instances():
             placement = instance.placement
             for index, seat in enumerate(placement.seats if instance.state == "ready" else ()):

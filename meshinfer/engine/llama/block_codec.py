@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import Block, block_start
+from meshinfer.caches.blocks import KvBlock, block_start
 from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.cuts import NGRAM_LAYERS, legal_cuts
 from meshinfer.engine.llama.layer_range import LayerRange
@@ -108,7 +108,7 @@ class BlockCodec:
             payloads.append(b"".join((header, *(np.ascontiguousarray(each).data for each in (*rows, *tokens)))))
         return payloads
 
-    def import_blocks(self, cache: KvSequence, blocks: Iterable[Block]) -> None:
+    def import_blocks(self, cache: KvSequence, blocks: Iterable[KvBlock]) -> None:
         """Fill an empty cache, one block at a time. Raises as `EngineStage.import_blocks` does."""
         has_state = False
         for block in blocks:
@@ -119,7 +119,7 @@ class BlockCodec:
         if not (has_state or cache.table.context.traits.is_truncatable):
             raise ProtocolError("a chain without a snapshot", expected="one in its last block")
 
-    def _state_of(self, block: Block) -> State:
+    def _state_of(self, block: KvBlock) -> State:
         """A block's cells as llama.cpp loads them. Raises ProtocolError if it is not one of these layers in this format."""
         if list(block.layers) != list(self._places):
             raise ProtocolError(f"a block of the layers {block.layers}", expected=f"{list(self._places)}")

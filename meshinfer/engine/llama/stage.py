@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import Block
+from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
@@ -340,7 +340,7 @@ class LlamaStage(PipelineStage):
             return None
         return None if with_state and end < length else self._codec.export_block(cache, end, with_state=with_state)
 
-    def import_blocks(self, blocks: Iterable[Block]) -> KvSequence:
+    def import_blocks(self, blocks: Iterable[KvBlock]) -> KvSequence:
         if self._codec is None:
             raise ProtocolError("blocks of KV cache", expected="none for this model")
         cache = self.new_cache()

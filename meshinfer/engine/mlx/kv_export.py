@@ -20,7 +20,7 @@ import mlx_lm
 from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import BLOCK_TOKENS, Block, block_start
+from meshinfer.caches.blocks import BLOCK_TOKENS, KvBlock, block_start
 from meshinfer.engine.mlx.buffers import spec_of
 from meshinfer.engine.mlx.cache_entry import Entry, as_entry
 from meshinfer.engine.mlx.cache_fields import Field, fields_of
@@ -113,7 +113,7 @@ def _packed(arrays: Sequence[mx.array]) -> bytes:
 # --- import ---------------------------------------------------------------------------------------
 
 
-def import_chain(stage: Stage, entry: Entry, blocks: Iterable[Block], layout: Layout) -> None:
+def import_chain(stage: Stage, entry: Entry, blocks: Iterable[KvBlock], layout: Layout) -> None:
     """Fill an empty cache of one sequence. Raises as `EngineStage.import_blocks` does."""
     fields, by_layer, layers = _fields(entry.distinct), _fields_by_layer(stage, entry), range(stage.start, stage.end)
     pieces: dict[int, list[list[mx.array]]] = {at: [] for own in by_layer for at in own}

@@ -25,7 +25,7 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.caches.blocks import Block
+from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.activations import decode_activations, encode_activations
 from meshinfer.engine.mlx.all_reduce import MlxSums, open_mlx_sums
@@ -229,7 +229,7 @@ class Stepper(PipelineStage):
         with reporting_out_of_memory():
             return export_payloads(self.stage, entry, row, length, end, with_state=with_state)
 
-    def import_blocks(self, blocks: Iterable[Block]) -> Entry:
+    def import_blocks(self, blocks: Iterable[KvBlock]) -> Entry:
         if not self._layout:
             with self._without_all_reduce():
                 example = lazily_filled(self.stage)

@@ -22,7 +22,7 @@ from typing import Literal
 import xxhash
 
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError
-from meshinfer.caches.blocks import Block, CacheKind
+from meshinfer.caches.blocks import CacheKind, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.transport.piece_channel import PieceChannel, PieceServer
 from meshinfer.wire.blocks import MAX_BLOCK_BYTES, BlockPart, BlocksRequest
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 SIZE = struct.Struct(">Q")
 _CHECKSUM_BYTES = 16
 
-Outcome = Literal["stored", "gone", "damaged", "refused"]
+BlockOutcome = Literal["stored", "gone", "damaged", "refused"]
 """
 stored    it is in this node's store
 gone      the sender does not have it any more
@@ -80,7 +80,7 @@ def pack(store: BlockStore, kind: CacheKind, part: BlockPart) -> bytes:
     return b"".join([SIZE.pack(_CHECKSUM_BYTES + sum(map(len, body))), _checksum(kind, part, body), *body])
 
 
-def unpack_into(store: BlockStore, batch: Batch, wanted: WantedBlock, rest: memoryview) -> Outcome:
+def unpack_into(store: BlockStore, batch: Batch, wanted: WantedBlock, rest: memoryview) -> BlockOutcome:
     """Verify what follows the size of a packed block, and store it. Blocks."""
     if not rest:
         return "gone"
@@ -92,7 +92,7 @@ def unpack_into(store: BlockStore, batch: Batch, wanted: WantedBlock, rest: memo
     if offsets[-1] != len(body):
         return "damaged"
     payloads = [body[start:end] for start, end in pairwise(offsets)]
-    block = Block(batch.kind, part.name, part.first_layer, payloads, wanted.series)
+    block = KvBlock(batch.kind, part.name, part.first_layer, payloads, wanted.series)
     return "stored" if store.put(block, wanted.used_at, cleared_at=batch.cleared_at) else "refused"
 
 
@@ -138,7 +138,7 @@ class LookAtBlocks:
 class BlocksReport:
     """How far a download of blocks is."""
 
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[BlockOutcome, ...]
     """Of the first blocks of the batch."""
     is_over: bool
     has_dialled: bool
@@ -196,7 +196,7 @@ class _BlockDownload(threading.Thread):
         self._server, self._store, self._fetch = server, store, fetch
         self._is_cancelled = False
         self.channel: PieceChannel | None = None
-        self.outcomes: list[Outcome] = []
+        self.outcomes: list[BlockOutcome] = []
 
     def stop(self) -> None:
         self._is_cancelled = True

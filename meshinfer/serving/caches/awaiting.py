@@ -21,7 +21,7 @@ from meshinfer.serving.caches.seat_blocks import POLL_SECONDS, REFRESH_SECONDS, 
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
-from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, Awaited, Conversation
+from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, Awaited, ConversationDigests
 from meshinfer.wire.codec import decode, encode
 
 log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class BlockWaits:
         seats = _new_seats(before.placement, placement) if before else set(range(len(placement.seats))) - settled
         if seats:
             awaited: Awaited = "resumed" if before else "prompt"
-            settled |= await self._wait(placement, seats, awaited, Conversation.of(token_ids), waiting)
+            settled |= await self._wait(placement, seats, awaited, ConversationDigests.of(token_ids), waiting)
 
     async def for_move(self, old: Placement, new: Placement) -> None:
         """Wait until the new seats of `new` have the conversations in use, while `old` still serves."""
@@ -73,7 +73,7 @@ class BlockWaits:
         placement: Placement,
         seats: Iterable[int],
         awaited: Awaited,
-        conversation: Conversation | None = None,
+        conversation: ConversationDigests | None = None,
         waiting: Callable[[], None] = lambda: None,
     ) -> set[int]:
         """Returns the seats that fetch nothing any more."""

@@ -36,7 +36,7 @@ Has = Callable[[CacheKind, BlockName, range], bool]
 """`BlockStore.has` of this node."""
 
 
-class Key(NamedTuple):
+class BlockKey(NamedTuple):
     kind: CacheKind
     name: BlockName
 
@@ -72,11 +72,11 @@ class Want:
     """Tokens of its conversation that are computed again without it."""
 
     @property
-    def key(self) -> Key:
-        return Key(self.kind, self.block.part.name)
+    def key(self) -> BlockKey:
+        return BlockKey(self.kind, self.block.part.name)
 
 
-class Use(NamedTuple):
+class ChainUse(NamedTuple):
     """Blocks that this node has, and that were used elsewhere."""
 
     kind: CacheKind
@@ -92,7 +92,7 @@ class Comparison:
     """The most recently used conversation first, and in each one parents before children."""
     excess: list[Want] = field(default_factory=list)
     """Missing too, but beyond the budget."""
-    uses: list[Use] = field(default_factory=list)
+    uses: list[ChainUse] = field(default_factory=list)
 
 
 class Catalogue:
@@ -100,20 +100,20 @@ class Catalogue:
 
     def __init__(self, scope: CacheScope) -> None:
         self._scope = scope
-        self._known: dict[Key, _Known] = {}
-        self._parents: dict[tuple[CacheKind, bytes], Key] = {}
+        self._known: dict[BlockKey, _Known] = {}
+        self._parents: dict[tuple[CacheKind, bytes], BlockKey] = {}
         """The blocks that can have children, by digest."""
-        self._snapshots: defaultdict[tuple[CacheKind, bytes], set[Key]] = defaultdict(set)
+        self._snapshots: defaultdict[tuple[CacheKind, bytes], set[BlockKey]] = defaultdict(set)
         """By the digest of their parent."""
-        self._series: defaultdict[tuple[CacheKind, str], set[Key]] = defaultdict(set)
-        self._news: set[Key] = set()
+        self._series: defaultdict[tuple[CacheKind, str], set[BlockKey]] = defaultdict(set)
+        self._news: set[BlockKey] = set()
         self.used_at, self.tokens = -math.inf, 0
         """The time and the length of the latest conversation."""
 
-    def __iter__(self) -> Iterator[Key]:
+    def __iter__(self) -> Iterator[BlockKey]:
         return iter(self._known)
 
-    def __contains__(self, key: Key) -> bool:
+    def __contains__(self, key: BlockKey) -> bool:
         return key in self._known
 
     @property
@@ -130,7 +130,7 @@ class Catalogue:
         for block in listed.blocks:
             if block.kind >= len(listed.kinds) or block.first_layer >= block.end_layer:
                 raise ProtocolError("a listed block has no kind or no layers")
-            key, used_at = Key(listed.kinds[block.kind], block.name), now - block.age_seconds
+            key, used_at = BlockKey(listed.kinds[block.kind], block.name), now - block.age_seconds
             if not self._scope.covers(key.kind):
                 continue
             known, copy = self._note(key, block.series), _Copy(node_id, block.first_layer, block.end_layer)
@@ -147,7 +147,7 @@ class Catalogue:
             for key in heapq.nlargest(MOST_BLOCKS // 8, self._known, key=self._order):
                 self.forget(key)
 
-    def forget(self, key: Key) -> None:
+    def forget(self, key: BlockKey) -> None:
         self._news.discard(key)
         if (known := self._known.pop(key, None)) is None:
             return
@@ -174,7 +174,7 @@ class Catalogue:
             since: conversations that were last used up to this time are left out.
             most_bytes: the budget for the conversations together, with the blocks that are here already.
         """
-        found, seen, total_bytes = Comparison(), set[Key](), 0
+        found, seen, total_bytes = Comparison(), set[BlockKey](), 0
         news, self._news = sorted(self._news, key=self._order), set()
         for tip in news:
             used_at, held = self._known[tip].used_at, list[BlockName]()
@@ -191,7 +191,7 @@ class Catalogue:
                     known.touched_at = used_at
                     held.append(key.name)
             if held:
-                found.uses.append(Use(tip.kind, held, used_at))
+                found.uses.append(ChainUse(tip.kind, held, used_at))
         return found
 
     def behind_tokens(self, wants: Iterable[Want]) -> int:
@@ -204,7 +204,7 @@ class Catalogue:
         in_all = BLOCK_TOKENS * len(full) + sum(longest.values())
         return max([in_all, *(want.behind_tokens for want in recent)])
 
-    def _note(self, key: Key, series: str) -> _Known:
+    def _note(self, key: BlockKey, series: str) -> _Known:
         known = self._known.setdefault(key, _Known())
         if key.name.with_state:
             self._snapshots[key.kind, key.name.parent].add(key)
@@ -224,18 +224,18 @@ class Catalogue:
             self.tokens = max(self.tokens, name.end)
         self.used_at = max(self.used_at, used_at)
 
-    def _order(self, key: Key) -> tuple[float, int, bytes, bool, str]:
+    def _order(self, key: BlockKey) -> tuple[float, int, bytes, bool, str]:
         return -self._known[key].used_at, -key.name.end, key.name.digest, key.name.with_state, key.kind.format
 
-    def _chain(self, tip: Key, seen: Collection[Key] = ()) -> Iterator[Key]:
+    def _chain(self, tip: BlockKey, seen: Collection[BlockKey] = ()) -> Iterator[BlockKey]:
         """A block and its ancestors, as far as they are known and not `seen`."""
-        key: Key | None = tip
+        key: BlockKey | None = tip
         while key is not None and key not in seen:
             yield key
             parent = self._parents.get((key.kind, key.name.parent))
             key = parent if parent and parent.name.end == key.name.start else None
 
-    def _missing_layers(self, key: Key, has: Has) -> range:
+    def _missing_layers(self, key: BlockKey, has: Has) -> range:
         """From the first to the last layer that this node lacks."""
         start, stop = self._scope.first_layer, self._scope.end_layer
         if has(*key, range(start, stop)):
@@ -246,7 +246,7 @@ class Catalogue:
             stop -= 1
         return range(start, stop)
 
-    def _wants(self, key: Key, layers: range, tip: Key, has: Has) -> list[Want]:
+    def _wants(self, key: BlockKey, layers: range, tip: BlockKey, has: Has) -> list[Want]:
         known, wants = self._known[key], list[Want]()
         for node_id, run in self._senders(known, layers):
             most_bytes = sum(size for copy, size in known.sizes.items() if copy.node_id == node_id)
@@ -255,7 +255,7 @@ class Catalogue:
             wants.append(Want(node_id, key.kind, block, self._size(known, node_id, run), tip.name.end - restored))
         return wants
 
-    def _last_snapshot(self, snapshot: Key, has: Has) -> int:
+    def _last_snapshot(self, snapshot: BlockKey, has: Has) -> int:
         """The position of the last snapshot before this one that this node has. 0 if there is none."""
         for key in self._chain(snapshot):
             earlier = self._snapshots.get((key.kind, key.name.parent), ())
@@ -289,7 +289,7 @@ class Catalogue:
         return total
 
 
-def _discard(groups: dict[tuple[CacheKind, T], set[Key]], group: tuple[CacheKind, T], key: Key) -> None:
+def _discard(groups: dict[tuple[CacheKind, T], set[BlockKey]], group: tuple[CacheKind, T], key: BlockKey) -> None:
     if (keys := groups.get(group)) is not None:
         keys.discard(key)
         if not keys:

@@ -28,11 +28,11 @@ from meshinfer.caches.blocks import CacheKind
 from meshinfer.models.transfer.blocks import (
     SIZE,
     Batch,
+    BlockOutcome,
     BlocksReport,
     FetchBlocks,
     LookAtBlocks,
     OfferBlocks,
-    Outcome,
     WantedBlock,
     pack,
     unpack_into,
@@ -181,7 +181,7 @@ class BlockExchange:
             raise ProtocolError("a list of blocks does not advance")
         return listed
 
-    async def fetch(self, node_id: NodeId, batch: Batch, network_share: float) -> tuple[Outcome, ...]:
+    async def fetch(self, node_id: NodeId, batch: Batch, network_share: float) -> tuple[BlockOutcome, ...]:
         """Fetch blocks into this node's store, in this share of the time. Returns what became of the first ones, at least one.
 
         Raises:
@@ -197,7 +197,7 @@ class BlockExchange:
                 raise PeerLost(f"the channel for blocks from {self._node.called(node_id)} broke")
             log.warning("%s accepts no direct channel for its prefix cache: copying slowly", self._node.called(node_id))
             self._redial_at[node_id] = trio.current_time() + REDIAL_SECONDS
-        outcomes: list[Outcome] = []
+        outcomes: list[BlockOutcome] = []
         for wanted in batch.blocks:
             rest = await self._receive_in_calls(node_id, batch.kind, wanted, network_share)
             outcomes.append(await self._node.in_thread(partial(unpack_into, self._store, batch, wanted, rest)))

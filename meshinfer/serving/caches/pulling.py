@@ -24,7 +24,7 @@ STORE_SHARE = 0.5
 """Share of this node's store that the conversations of one comparison may take. With more, they would evict each other."""
 
 
-class Pull:
+class BlockPull:
     """The blocks of one scope that this node still wants from other nodes. It ends with a clear of this node's store."""
 
     def __init__(self, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope, cleared_at: float) -> None:
@@ -37,7 +37,7 @@ class Pull:
         """Those of the latest comparison that were given up: there was no room, or they arrived damaged."""
 
     @classmethod
-    async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> Pull:
+    async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> BlockPull:
         cleared_at = await this_node.in_thread(partial(this_node.block_store.cleared_at, scope.model_id))
         return cls(this_node, exchange, scope, cleared_at)
 

@@ -11,7 +11,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.models.transfer.exchange import CALL_SECONDS, SMALL_NETWORK_SHARE
 from meshinfer.serving.caches.exchange import IDLE_LOOK_SECONDS, BlockExchange
-from meshinfer.serving.caches.pulling import Pull
+from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.blocks import CacheScope, Cursor
 
@@ -33,7 +33,7 @@ class Replica:
     def __init__(self, this_node: ThisNode, exchange: BlockExchange, source: NodeId, scope: CacheScope) -> None:
         self._node, self._store, self._exchange = this_node, this_node.block_store, exchange
         self._source, self._scope = source, scope
-        self._pull: Pull | None = None
+        self._pull: BlockPull | None = None
         self._cursor = self._relisted = Cursor()
         self._relist_at = 0.0
         self.lag: tuple[int, int] | None = None
@@ -55,7 +55,7 @@ class Replica:
     async def _advance(self) -> None:
         """List what is new, waiting for it if nothing is left to fetch, and then fetch one batch."""
         if self._pull is None:
-            self._pull, self._cursor = await Pull.begin(self._node, self._exchange, self._scope), Cursor()
+            self._pull, self._cursor = await BlockPull.begin(self._node, self._exchange, self._scope), Cursor()
         pull, began, before = self._pull, trio.current_time(), self._cursor
         is_relisting = began >= self._relist_at and before != self._relisted
         waits = self.lag is not None and not (pull.wants or is_relisting) and before != Cursor()
@@ -76,5 +76,5 @@ class Replica:
         elif waits and self._cursor == before:  # a source with many long polls replies at once
             await trio.sleep_until(began + IDLE_LOOK_SECONDS)
 
-    def _note_lag(self, pull: Pull) -> None:
+    def _note_lag(self, pull: BlockPull) -> None:
         self.lag = pull.tokens, pull.behind_tokens

@@ -23,14 +23,14 @@ from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.caches.blocks import BLOCK_TOKENS, CacheKind
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.restore import CacheLag, prefill_seconds, transfer_seconds
-from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, Key, Want
+from meshinfer.serving.caches.catalogue import SNAPSHOTS_IN_SERIES, BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange
 from meshinfer.serving.caches.seat_pull import LIST_SECONDS, SeatPull, sources_of
 from meshinfer.serving.instances import AHEAD
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.placement import Placement
-from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, CacheScope, Conversation
+from meshinfer.wire.blocks import AWAIT_BLOCKS, AwaitBlocks, CacheScope, ConversationDigests
 from meshinfer.wire.codec import decode, encode
 
 LOOK_SECONDS = 1.0
@@ -162,12 +162,12 @@ class SeatBlocks:
         prefill = prefill_seconds(ask.placement, topology, card, stored_tokens, ask.conversation.tokens)
         return min(max(prefill, LEAST_REFRESH_SECONDS), REFRESH_SECONDS)
 
-    def _stored_tokens(self, kind: CacheKind, scope: CacheScope, conversation: Conversation) -> int:
+    def _stored_tokens(self, kind: CacheKind, scope: CacheScope, conversation: ConversationDigests) -> int:
         has = partial(self._node.block_store.has, kind, layers=scope.layers)
         return BLOCK_TOKENS * sum(1 for _ in takewhile(has, conversation.full_blocks()))
 
     @staticmethod
-    def _awaited(ask: AwaitBlocks, pull: SeatPull, card: ModelCard) -> set[Key]:
+    def _awaited(ask: AwaitBlocks, pull: SeatPull, card: ModelCard) -> set[BlockKey]:
         if ask.conversation is None:
             return {want.key for want in (pull.wants if ask.awaited == "all" else _running(pull))}
         chain = sorted(
@@ -182,7 +182,7 @@ class SeatBlocks:
         return {*snapshots, *(key for key in full if key.name.end <= reach)}
 
     async def _lag(
-        self, ask: AwaitBlocks, pull: SeatPull, keys: set[Key], card: ModelCard, stored_tokens: int
+        self, ask: AwaitBlocks, pull: SeatPull, keys: set[BlockKey], card: ModelCard, stored_tokens: int
     ) -> CacheLag:
         if not (wants := [want for want in pull.wants if want.key in keys]):
             return CacheLag()

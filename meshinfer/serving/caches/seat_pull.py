@@ -16,9 +16,9 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
-from meshinfer.serving.caches.catalogue import Key, Want
+from meshinfer.serving.caches.catalogue import BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange, unless_silent
-from meshinfer.serving.caches.pulling import Pull
+from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.blocks import MAX_LISTED, CacheScope, Cursor
 
@@ -50,7 +50,7 @@ def sources_of(this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) 
 
 
 class SeatPull:
-    """One `Pull` from several sources. Its tasks run in `nursery`, until `stop`.
+    """One `BlockPull` from several sources. Its tasks run in `nursery`, until `stop`.
 
     `block_format` returns the format that the seat's runner can use, or None until it has loaded its layers.
     """
@@ -65,12 +65,12 @@ class SeatPull:
     ) -> None:
         self._node, self._exchange, self._scope, self._nursery = this_node, exchange, scope, nursery
         self.block_format = block_format
-        self._pull: Pull | None = None
+        self._pull: BlockPull | None = None
         self._cursors: dict[NodeId, Cursor] = {}
         """The sources of `_pull`."""
         self._failures: Counter[NodeId] = Counter()
         self._rests_until: dict[NodeId, float] = {}
-        self._awaited_until: dict[Key, float] = {}
+        self._awaited_until: dict[BlockKey, float] = {}
         self._fetching: set[NodeId] = set()
         self._background: dict[NodeId, trio.CancelScope] = {}
         """The transfers that give way to awaited blocks."""
@@ -87,7 +87,7 @@ class SeatPull:
         return [want for want in self._pull.wants if usable in {None, want.kind.format}] if self._pull else []
 
     @property
-    def listed(self) -> list[Key]:
+    def listed(self) -> list[BlockKey]:
         """The usable blocks that the sources have, also those that are here already."""
         usable = self.block_format()
         return [key for key in self._pull.catalogue if usable in {None, key.kind.format}] if self._pull else []
@@ -121,7 +121,7 @@ class SeatPull:
             self._start(partial(self._refresh, self._next_refresh))
         return self._next_refresh
 
-    def hurry(self, keys: Iterable[Key]) -> None:
+    def hurry(self, keys: Iterable[BlockKey]) -> None:
         """Fetch these blocks first and at full speed, for `AWAITED_SECONDS`."""
         now = trio.current_time()
         self._awaited_until = {key: until for key, until in self._awaited_until.items() if until > now}
@@ -131,7 +131,7 @@ class SeatPull:
                 scope.cancel()
         self._notify()
 
-    async def wait_for(self, keys: Collection[Key]) -> None:
+    async def wait_for(self, keys: Collection[BlockKey]) -> None:
         """Return when none of these blocks is wanted any more: each has arrived or was given up."""
         while any(want.key in keys for want in self.wants):
             await self._changed.wait()
@@ -144,7 +144,7 @@ class SeatPull:
             pull, cursors = self._pull, self._cursors
             # Without one of its sources a pull begins again, because another source may have the same blocks.
             if pull is None or pull.cleared_at != cleared_at or not cursors.keys() <= {*sources}:
-                pull, cursors = await Pull.begin(self._node, self._exchange, self._scope), {}
+                pull, cursors = await BlockPull.begin(self._node, self._exchange, self._scope), {}
 
             async def list_from(node_id: NodeId) -> None:
                 try:
@@ -183,7 +183,7 @@ class SeatPull:
         else:
             self._fetching.discard(node_id)
 
-    async def _fetch_in_background(self, pull: Pull, node_id: NodeId, wants: Sequence[Want]) -> None:
+    async def _fetch_in_background(self, pull: BlockPull, node_id: NodeId, wants: Sequence[Want]) -> None:
         with trio.CancelScope() as self._background[node_id]:
             await pull.fetch_batch(node_id, SMALL_NETWORK_SHARE, wants)
         if self._background.pop(node_id).cancelled_caught:

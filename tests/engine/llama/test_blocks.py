@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
-from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.engine.llama import cuts as llama_cuts
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.layer_range import load_range
@@ -102,8 +102,8 @@ class Stages:
         self.start(session, [stage.import_blocks(blocks_of(chain, layers)) for stage, layers in pairs])
 
 
-def blocks_of(chain: Payloads, layers: range) -> Iterator[Block]:
-    return (Block(KIND, name, layers.start, each[layers.start : layers.stop]) for name, each in chain.items())
+def blocks_of(chain: Payloads, layers: range) -> Iterator[KvBlock]:
+    return (KvBlock(KIND, name, layers.start, each[layers.start : layers.stop]) for name, each in chain.items())
 
 
 def check_other_cuts(recipe: str, directory: Path, kv_format: KvFormat, length: int = 150) -> None:

@@ -12,7 +12,7 @@ import pytest
 from mlx_lm.models.cache import RotatingKVCache
 
 from meshinfer.base.errors import BadInput, OutOfMemory, ProtocolError
-from meshinfer.caches.blocks import Block, BlockNames
+from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.engine.mlx.captured_steps import _CapturedStep
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.loader import LoadedSeat, load_seat
@@ -49,10 +49,10 @@ def compute(stepper: Stepper, cache, tokens: list[int]):
     return logits
 
 
-def chain_of(stepper: Stepper, cache) -> list[Block]:
+def chain_of(stepper: Stepper, cache) -> list[KvBlock]:
     names = BlockNames([0] * cache.length).chain(cache.length, with_state=stepper.needs_snapshots)
     exported = [stepper.export_block(cache, cache.length, name.end, with_state=name.with_state) for name in names]
-    return [Block(KIND, name, 0, payloads or ()) for name, payloads in zip(names, exported, strict=True)]
+    return [KvBlock(KIND, name, 0, payloads or ()) for name, payloads in zip(names, exported, strict=True)]
 
 
 def assert_imports_continue_alike(stepper: Stepper, lengths=(2, 1, 1, 1, 1, 1, 1, 1, 125, 1, 3, 1)) -> None:

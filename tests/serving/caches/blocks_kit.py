@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import Block, BlockName, BlockNames, CacheKind
+from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.caches.store import BlockStore
 from meshinfer.wire.blocks import CacheScope
 
@@ -18,9 +18,9 @@ def chain(topic: int, tokens: int, *, with_state: bool = False) -> list[BlockNam
     return BlockNames([topic] * tokens).chain(tokens, with_state=with_state)
 
 
-def block(name: BlockName, layers: range = LAYERS, layer_bytes: int = 64, series: str = "") -> Block:
+def block(name: BlockName, layers: range = LAYERS, layer_bytes: int = 64, series: str = "") -> KvBlock:
     payloads = [hashlib.sha256(name.digest + bytes([layer])).digest() * (layer_bytes // 32) for layer in layers]
-    return Block(KIND, name, layers.start, payloads, series)
+    return KvBlock(KIND, name, layers.start, payloads, series)
 
 
 def write(store: BlockStore, names: list[BlockName], layers: range = LAYERS, layer_bytes: int = 64) -> None:

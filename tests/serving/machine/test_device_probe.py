@@ -51,7 +51,7 @@ class Pc(Node):
         runners = SimpleNamespace(
             probe_gate=self.probe_gate, heartbeats=lambda: {KEY: heartbeat(1, 0.1, self.sessions)}, pids=dict
         )
-        seats: Any = SimpleNamespace(runners=runners)
+        seats: Any = SimpleNamespace(runners=runners, loads_standby=False)
         for device in self.own.devices:
             ports = device_probe(node, seats, node, None, device, "build")._ports  # pyright: ignore[reportPrivateUsage]
             fakes = {"wanted": self.wants, "running": lambda: self.running, "fingerprint": str, "in_thread": at_once}
