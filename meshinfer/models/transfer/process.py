@@ -244,6 +244,7 @@ class PieceProcess(PieceTransfers):
         if self._connection is None:
             self._connection = self._start()
             self._exchange(self._begin, None)
+            self._set_priority()  # only now: at the lowest priority, its start takes 30 s beside a prefill
         self._connection.send_bytes(REQUESTS.encode(request), connection)
         return ANSWERS.decode(self._connection.recv_bytes(), MAX_INDEX_BYTES)
 
@@ -256,7 +257,6 @@ class PieceProcess(PieceTransfers):
         )
         ours.settimeout(ANSWER_SECONDS)
         self._nice = 0
-        self._set_priority()
         return MessageSocket(ours, MAX_INDEX_BYTES, self._process.pid)
 
     def _set_priority(self) -> None:
