@@ -28,12 +28,16 @@ class ProbeGate:
         """Call `start` to start a runner, after a running probe has been cancelled and has ended."""
         self._starting += 1
         try:
-            if self._probing is not None:
-                self._probing.cancel()
+            self.cancel_probe()
             await self._idle.wait()
             return await start()
         finally:
             self._starting -= 1
+
+    def cancel_probe(self) -> None:
+        """A runner is about to compute."""
+        if self._probing is not None:
+            self._probing.cancel()
 
     async def probe(self, probe: Callable[[], Awaitable[T]]) -> T | None:
         """Return the result of `probe`, or None if a runner had to start before it was done, or another probe runs."""

@@ -313,6 +313,7 @@ class SeatRunners:
         after the `Rebind` message, since messages arrive in the order in which they are sent.
         """
         held = self._held.pop(effect.old, None)
+        self.probe_gate.cancel_probe()  # probes run beside an idle standby
         try:
             if held is None:
                 raise trio.ClosedResourceError  # noqa: TRY301 - handled as if it had ended a moment later
