@@ -53,6 +53,8 @@ NO_STANDBY = "--set=standby=false"
 SETUPS = {"no cache on disk": ("--no-disk-cache", NO_STANDBY), "replica": (NO_STANDBY,), "replica and standby": ()}
 """The options of all agents, for each row."""
 OUTPUT_TOKENS, KILL_AT_EVENT = 64, 32
+FREE_TOKENS = 1024
+"""Of the KV pool. In a full pool the stage before the lost one has no replay log, and computes the last block too."""
 COST_TOKENS = 256
 PATIENCE_SECONDS = 900.0
 MEMORY_BYTES = 768 * MIB
@@ -122,7 +124,7 @@ def long_prompt(rounds: int, words: int) -> None:
     # Rounds share their beginning, which saves its prefill. Their last block differs, so no round has another's unfinished one.
     beginning = random_prompt(words - BLOCK_TOKENS, seed=0)
     prompts = [beginning + random_prompt(BLOCK_TOKENS, seed) for seed in range(1, rounds + 1)]
-    agents.CONTEXT_TOKENS, agents.CONCURRENCY = max(map(len, prompts)) + 2 * OUTPUT_TOKENS, 1
+    agents.CONTEXT_TOKENS, agents.CONCURRENCY = words + FREE_TOKENS, 1
     title = f"{assets.LARGE_TITLE}, prompt of {words:,} words"
     header(title, "pause, s", "tokens computed again", "first token of a new prompt, s")
     texts: set[str] = set()
