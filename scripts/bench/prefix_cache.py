@@ -126,6 +126,7 @@ def place(group: AgentGroup[OneMachine], stages: int) -> None:
     """Place the model again on some agents, with an empty prefix cache."""
     group.wait_settled()
     group.place(group.node_ids()[:stages])
+    HTTP.delete(f"{next(iter(group.live().values())).url}/cache").raise_for_status()
 
 
 def lose_one(group: AgentGroup[OneMachine]) -> None:

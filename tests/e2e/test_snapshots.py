@@ -39,7 +39,7 @@ def test_branches_of_a_chat_report_cached_tokens(tmp_path: Path) -> None:
     def least(messages: list[dict[str, str]], earlier: list[dict[str, str]]) -> float:
         return 0.9 * shared_length(text.render_chat(messages), text.render_chat(earlier))
 
-    with local_mesh(tmp_path, tmp_path / "store", ("ada", "bob", "cy"), "--memory", "1GiB") as mesh:
+    with local_mesh(tmp_path, tmp_path / "store", ("ada", "bob", "cy"), "--memory", "1GiB", "--no-disk-cache") as mesh:
         url, layers = mesh.url("ada"), {"ada": 2, "bob": 2, "cy": 1}
         uncached: list[Any] = []
         for messages in (SECOND, NEW_CHAT):
