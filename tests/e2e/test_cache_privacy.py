@@ -49,7 +49,7 @@ def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp
             return result.output
 
         def is_replicated() -> bool:
-            replicas = get(mesh.url("ada"), "/cache")["replicas"]
+            replicas = get(mesh.url("bob"), "/cache")["replicas"]
             return len(replicas) == 2 and all(each["tokens"] and not each["behind_tokens"] for each in replicas)
 
         mesh.place("ada", 2, 512, {"ada": 2, "bob": 3}, model_id=MODEL)
