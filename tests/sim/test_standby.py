@@ -103,6 +103,16 @@ async def test_a_failover_to_a_standby_loads_nothing(
         assert len(case.standbys()) == standbys - 1, "that of another seat stays"
 
 
+async def test_a_failover_to_a_standby_cancels_a_speed_probe(autojump_clock: MockClock) -> None:
+    async with served() as case, trio.open_nursery() as probes:
+        await case.loaded()
+        probes.start_soon(case.origin.serving.seats.runners.probe_gate.probe, trio.sleep_forever)
+        await case.pause_at_loss_of(case.cluster.nodes[0])
+        still_running = len(probes.child_tasks)
+        probes.cancel_scope.cancel()
+    assert still_running == 0
+
+
 async def test_a_standby_is_warmed_up_and_is_no_seat(autojump_clock: MockClock) -> None:
     async with served(3, 2) as case:
         await case.loaded(2)
