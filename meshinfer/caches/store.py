@@ -195,7 +195,7 @@ class BlockStore:
         return 0.0
 
     def clear(self, model_id: ModelId | None = None, model_digest: str | None = None) -> int:
-        """Delete all blocks, those of a model, or those of one version of it. Returns the freed bytes."""
+        """Delete all blocks, or only those of one model or model version. Returns the freed bytes."""
 
         def noted(state: StoreState) -> StoreState:
             now = max(self.clock(), math.nextafter(max(state.cleared_at.values(), default=0.0), math.inf))

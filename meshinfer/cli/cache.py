@@ -196,7 +196,7 @@ def _target(api: str | None, api_key: str, home: Path | None) -> _Target:
 
 
 def _cached_model(target: _Target, name: str) -> str:
-    """The model that `name` means, among those of the mesh and its caches."""
+    """Resolve `name` against the models of the mesh and of its caches."""
     from meshinfer.cli.model_choice import model_among
 
     answer = get(target.url, target.api_key, "/cache") if target.url else _in_home(target.home)

@@ -339,6 +339,8 @@ class EngineStage(Protocol):
     def import_blocks(self, blocks: Iterable[KvBlock]) -> SequenceCache:
         """A detached cache from a chain of blocks of this stage's layers and `block_format`. They are read one at a time.
 
+        Required with a `block_format`.
+
         Raises:
             ProtocolError: they are no chain, a payload does not match its layer, or the last block lacks a needed state.
             OutOfMemory: or MemoryError. The stage stays usable.

@@ -91,7 +91,7 @@ def plan_restoring(kept: Sequence[Kept], stages: int, tokens: int) -> tuple[int,
     """The position that each stage restores from its disk, or 0, so that reading and computing take the least time in all.
 
     A restored stage has no outputs to replay. So it must not pass the position from which the next stage computes.
-    Arguments and errors are those of `plan_resuming`.
+    See `plan_resuming` for arguments and errors.
     """
     _check(kept, stages, tokens)
     # The fastest choice for the later stages, by the position from which they need the outputs of this one.

@@ -40,7 +40,7 @@ class RollingSnapshots:
         """When the budget has covered all snapshots so far."""
 
     def mark(self, control: StepControl, sizes: Sequence[CacheSize], now: float) -> StepControl:
-        """The next step with its `saves_states`. `sizes` are those of the first stage's layers."""
+        """The next step with its `saves_states`. `sizes` describes the first stage's layers."""
         for number in control.ended:
             self._saved.pop(number, None)
         self._saved.update({start.number: 0 for start in control.started if start.stores_cache})

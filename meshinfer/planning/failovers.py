@@ -34,7 +34,7 @@ START_SECONDS = 0.5
 UNSTORED_TOKENS = 64
 """Tokens of the unfinished block, on average."""
 FURTHER_NODES = 4
-"""Nodes that are tried besides those of the placement and the backups, the roomiest first. Raising it slows `status`."""
+"""Candidates besides the placement's nodes and backups, by free memory. Raising it slows `status`."""
 
 
 def failovers(
@@ -43,7 +43,7 @@ def failovers(
     losses: Iterable[NodeLoss] = (),
     prefill_chunk_tokens: int = PREFILL_CHUNK_TOKENS,
 ) -> Iterator[Failover]:
-    """One for each node of a running instance. `losses` are those of `planning.losses`, which have no failover."""
+    """One for each node of a running instance. `losses` names the nodes whose loss cannot be repaired."""
     old, instance_id = placed.placement, placed.instance_id or InstanceId("")
     if not topology.by_id.keys() >= set(old.node_ids):
         return

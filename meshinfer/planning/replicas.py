@@ -27,7 +27,7 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
 
 def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
-    """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` are those of all live nodes."""
+    """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` covers all live nodes."""
     backup = backup_node(placement, seat_index, cards)
     return backup.node_id if backup and backup.stores_cache else None
 

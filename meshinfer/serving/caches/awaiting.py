@@ -38,7 +38,7 @@ class BlockWaits:
         self._node, self.own = this_node, own
         self._slots = defaultdict[NodeId, trio.Semaphore](lambda: trio.Semaphore(CALLS_AT_ONCE))
         self._settled: dict[InstanceId, tuple[int, set[int]]] = {}
-        """For each instance, an epoch and those of its seats that fetch nothing any more."""
+        """For each instance: an epoch, and the seats that have finished fetching in it."""
 
     async def for_session(
         self, instance: Instance, token_ids: Sequence[int], before: Instance | None, waiting: Callable[[], None]
