@@ -151,7 +151,7 @@ def _name(link: str) -> str:
 
 def cmake_arguments(backend: LlamaBackend) -> list[str]:
     """The options of a build. Those in CMAKE_ARGS come last, so they win."""
-    arguments = ["-DLLAVA_BUILD=OFF"]
+    arguments = ["-DLLAVA_BUILD=ON"]  # mtmd, which encodes images
     if backend in LIBRARIES:
         arguments.append(f"-DGGML_{LIBRARIES[backend].upper()}=ON")
     if cpu_flags() >= WHEEL_FLAGS and backend is not LlamaBackend.CUDA:  # nvcc would compile for every GPU
