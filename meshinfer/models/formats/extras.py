@@ -18,7 +18,7 @@ LLAMA_PACKAGE, LLAMA_VERSION = "llama-cpp-python", "0.3.38"
 VLM = "vlm"
 VLM_PACKAGE, VLM_VERSION = "mlx-vlm", "0.8.6"
 """As in pyproject.toml. The engine calls its layers directly, so no other version counts as installed."""
-VLM_REQUIREMENTS = ("transformers>=5.14", "pillow>=10.3")
+VLM_REQUIREMENTS = ("transformers>=5.14",)
 """What its language models import beyond meshinfer's own requirements."""
 
 VLM_FAMILIES = {
