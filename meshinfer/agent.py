@@ -507,6 +507,8 @@ def _first_card(
         engines=settings.offered_engines(installed_extras()),
         reads_gguf=True,
         uses_mtp=settings.mtp,
+        reads_images=True,
+        runs_embedders=True,
         load=0.0,
         models=_shown(store.held()),
         versions=announced_versions(store, parts),

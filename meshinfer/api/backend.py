@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,6 +18,8 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.embeddings import EmbedRequest
+from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import GenerateRequest
 
@@ -208,6 +210,19 @@ class Backend(Protocol):
         Entering the context raises NoRoom if this node's queue is full, and NodeLeaving if the node is leaving. Exiting
         it cancels the session on all stages.
         """
+        ...
+
+    async def image_layouts(
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
+    ) -> Sequence[ImageLayout]:
+        """The tokens of images of these (width, height). Only a vision encoder knows them, so this may place the model.
+
+        Raises BadInput if the model takes no images, or none of such a size.
+        """
+        ...
+
+    async def embed(self, request: EmbedRequest) -> bytes:
+        """The results of `engine.interface.Embedder.embed` for all inputs, from any number of nodes."""
         ...
 
     async def cancel(self, session_id: SessionId) -> bool:

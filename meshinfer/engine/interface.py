@@ -20,7 +20,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.topology.placement import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
     from contextlib import AbstractContextManager
     from pathlib import Path
 
@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from meshinfer.planning.model_card import ModelCard
     from meshinfer.topology.activation_encoding import ActivationEncoding
     from meshinfer.topology.placement import ChannelKind
+    from meshinfer.wire.embeddings import EmbedderInput
     from meshinfer.wire.frames import Frame, Tensor
+    from meshinfer.wire.images import Image, ImageLayout
     from meshinfer.wire.records import Sampling
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
@@ -45,6 +47,9 @@ ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine", "llama": "meshinfer.e
 
 Array = Any
 """An array of the engine. Outside of it, only `shape`, `tolist()` of token ids, and `len()` and slices of rows of logits are used."""
+
+Features = Any
+"""An array of the engine with a vision encoder's output: [tokens, width]. Outside of the engine, only `nbytes` is used."""
 
 _TOP_P_GREEDY = 1e-6
 """With a smaller top-p only the likeliest token remains."""
@@ -106,7 +111,7 @@ class Engine(Protocol):
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> PipelineStage:
-        """Load the layers of a seat, and its draft model or MTP head if it has one.
+        """Load the layers of a seat, and its draft model, MTP head or vision encoder if it has one.
 
         Args:
             load: the seat, which is one of a valid placement.
@@ -114,6 +119,13 @@ class Engine(Protocol):
             files_pending: whether weight files are still arriving, so that a missing tensor is waited for.
         """
         ...
+
+    def load_embedder(
+        self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
+    ) -> Embedder:
+        """As `load`, for the only seat of a model with an `EmbedderCard`."""
+        del load, progress, files_pending
+        raise BadInput("this engine runs no embedding models")
 
     def rebind(self, load: LoadSeat) -> None:
         """Adapt the stage that was loaded last to another epoch, which has the same layers."""
@@ -213,6 +225,8 @@ class EngineStage(Protocol):
     """The draft model, on the first stage."""
     mtp: MtpHead | None = None
     """The model's multi-token prediction head, on the last stage."""
+    vision: VisionEncoder | None = None
+    """On the first stage of a placement with `vision`."""
     inputs: Sequence[Activations]
     """Empty on the first stage."""
     outputs: Sequence[Activations]
@@ -253,6 +267,9 @@ class EngineStage(Protocol):
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
         """Run the layers on the step's rows. A session that has no KV cache yet gets an empty one.
+
+        A session with images (`PipelineStage.images_of`) has image ids among its `tokens` (`wire.images`). The first stage takes
+        their features for its input. Every stage applies the positions and the attention that their runs ask for.
 
         Returns:
             The activations for the next stage. The last stage returns logits instead if the step samples: one row for each
@@ -427,6 +444,51 @@ class EngineHop(Protocol):
 
     def receive(self, notice: Frame) -> Frame:
         """The frame that the previous stage has announced."""
+        ...
+
+
+# --- encoders -------------------------------------------------------------------------------------
+
+
+class VisionEncoder(Protocol):
+    """A model's image processor, vision tower and projector. It may load them when they are first needed."""
+
+    def layout(self, width: int, height: int) -> ImageLayout:
+        """The tokens of any image of this size. It runs no layer.
+
+        Raises:
+            BadInput: the model takes no image of this size.
+        """
+        ...
+
+    def encode(self, image: Image) -> Generator[None, None, Features]:
+        """Compute one row of features for each position in the runs of the image's layout.
+
+        It yields after each tile or layer, so that other sessions' steps can run in between.
+
+        Raises:
+            BadInput: the file cannot be decoded, or has another size.
+            OutOfMemory: the stage stays usable.
+        """
+        ...
+
+
+class Embedder(Protocol):
+    """A whole embedding model or reranker."""
+
+    vocab_size: int
+    max_tokens: int
+    """Of one input."""
+    dimensions: int
+
+    def read_memory(self) -> MemoryReading: ...
+
+    def embed(self, inputs: Sequence[EmbedderInput]) -> bytes:
+        """Little-endian float32, [inputs, dimensions], in the order of `inputs`. The caller has checked ids and lengths.
+
+        Vectors are pooled, projected and normalised as the model's files say. A reranker gives one logit, whose sigmoid is the
+        relevance. The engine divides any number of inputs into steps that fit `EmbedderCard.working_bytes`.
+        """
         ...
 
 

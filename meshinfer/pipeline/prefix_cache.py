@@ -44,6 +44,7 @@ from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.block_reader import DiskLookup
 from meshinfer.pipeline.replay_log import ReplayLog
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
+from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import SessionStart
 
 HOLD_SECONDS = 3.0
@@ -108,6 +109,7 @@ class Trace:
     """The fewest tokens to which its cache could be truncated when it was recalled."""
     lookup: DiskLookup | None = None
     """From its recall until it computes, if it may be restored from disk."""
+    images: Sequence[PromptImage] = ()
 
     def add_snapshots(self, snapshots: Mapping[int, Snapshot]) -> None:
         """Add those that it wants."""
@@ -274,7 +276,11 @@ class SessionTable(Generic[_Cache]):
                 raise ProtocolError(f"{len(self._running)} sessions and {start.number}", expected="a new one that fits")
             computed_before = start.resumed and start.emitted > 0
             self._running[start.number] = Trace(
-                start.session_id, computed_before, wanted_snapshots=start.snapshots, stores_cache=start.stores_cache
+                start.session_id,
+                computed_before,
+                wanted_snapshots=start.snapshots,
+                stores_cache=start.stores_cache,
+                images=start.images,
             )
 
     def end(self, numbers: Sequence[int]) -> dict[int, Trace]:

@@ -22,7 +22,7 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Array, EngineStage, SequenceCache
+from meshinfer.engine.interface import Array, EngineStage, Features, SequenceCache
 from meshinfer.pipeline.block_queue import BlockQueue
 from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.block_writer import BlockWriter
@@ -32,6 +32,7 @@ from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor
+from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
 
 _CAN_READ = 1 << 30
@@ -56,6 +57,8 @@ class PipelineStage(EngineStage):
         """Writes to `disk`."""
         self.reader: BlockReader | None = None
         """Reads from `disk`."""
+        self.image_features: dict[bytes, Features] = {}
+        """By digest. On the first stage, `forward` finds the features of each image in its step here."""
         self.token_seconds = 0.0
         """Measured time to prefill a token; 0: unknown."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
@@ -84,6 +87,11 @@ class PipelineStage(EngineStage):
         """Upper bound for the tensors of one step. The previous stage sends its own float type: at most 4 bytes."""
         step = 4 * self._max_tokens + sum(4 * math.prod(each.shape(1, self._max_tokens)) for each in self.inputs)
         return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
+
+    def images_of(self, session: int) -> Sequence[PromptImage]:
+        """The images in the prompt of a running session."""
+        trace = self._sessions.running(session)
+        return trace.images if trace else ()
 
     def use_disk(self, disk: DiskCache) -> None:
         """Keep the prefix cache on disk too, from the next step on."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from typing import Annotated
+from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import BadInput
@@ -22,6 +22,8 @@ from meshinfer.topology.speed import BLOCK_KINDS
 
 Count = Annotated[int, between(0, 2**53)]
 MAX_MTP_SPANS = 1024
+TYPICAL_IMAGE_SIZE = 1280, 800
+"""Width and height of the screenshot by which a vision encoder is priced."""
 MTP_WINDOW_TOKENS = 2048
 """An MTP head attends to at most this many tokens, and to at least half of them. More would raise the acceptance rate for text
 that refers far back, and take more memory and more time per prompt."""
@@ -93,6 +95,42 @@ class MtpCard:
     """File, begin and end of its tensors. The index of pieces lists them as unused, as those of earlier releases do."""
     separate_for: Annotated[tuple[Annotated[str, sized(1, 64)], ...], sized(0, 16)] = ()
     """If it is a repository of its own: the types of models that can take it as their draft model."""
+
+
+@dataclass(frozen=True, slots=True)
+class VisionCard:
+    """A vision encoder with its projector. It runs on the node of the first stage, whose input it computes."""
+
+    engine: Annotated[str, sized(1, 32)]
+    """The engine that runs it, and so the first stage."""
+    weights: TensorBytes
+    working_bytes: Count
+    """Peak memory for the largest image, without the weights: libraries, pixels, temporary arrays and features."""
+    image_flops: Count
+    """For an image of `TYPICAL_IMAGE_SIZE`."""
+    image_tokens: Count
+    """Of the same image."""
+    spans: Annotated[tuple[tuple[Annotated[str, sized(1, 200)], Count, Count], ...], sized(0, MAX_MTP_SPANS)] = ()
+    """File, begin and end of its tensors, as in `MtpCard`. Only the first stage fetches them."""
+    extra: Annotated[str, sized(0, 32)] = ""
+    """The optional extra of meshinfer that its node needs. Empty: none."""
+    first_layers: Count = 1
+    """Layers that take its features, and so belong to the first stage. Qwen3-VL's DeepStack has several."""
+    has_plain_positions: bool = True
+    """Later stages treat images like text. False with M-RoPE or bidirectional attention: all stages then need `engine`."""
+
+
+@dataclass(frozen=True, slots=True)
+class EmbedderCard:
+    """A model that turns a whole input into one vector, and generates no text. It has no KV cache and no cut points."""
+
+    task: Literal["embed", "rerank"]
+    dimensions: Annotated[int, between(1, 65_536)]
+    """1 for a reranker."""
+    is_normalised: bool = False
+    """Its files say that its vectors have length 1."""
+    working_bytes: Count = 0
+    """Peak memory of a step, without the weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +212,10 @@ class ModelCard:
     """The engines that run it; the other fields describe it for the first one. Empty: MLX alone, with `cut_points`."""
     mixes_engines: bool = False
     """Whether the stages of one pipeline may have different engines, at cut points that both have."""
+    vision: VisionCard | None = None
+    """None if it takes no images."""
+    embedder: EmbedderCard | None = None
+    """None for a language model. `max_context_tokens` is the limit for one input."""
 
     @property
     def engine_names(self) -> tuple[str, ...]:

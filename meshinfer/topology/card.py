@@ -284,6 +284,10 @@ class NodeCard:
     """Announced when they are applied. Blocks only pass between nodes with the same rules, so that cleared ones stay gone."""
     replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = field(default=(), kw_only=True)
     """The replicas that it keeps up to date now. Like other counters, they are up to 4 s old."""
+    reads_images: bool = field(default=False, kw_only=True)
+    """Its runners can be stages of sessions with images. Earlier releases cannot."""
+    runs_embedders: bool = field(default=False, kw_only=True)
+    """It can store, run and plan embedding models and rerankers. Earlier releases cannot."""
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

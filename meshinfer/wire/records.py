@@ -22,6 +22,7 @@ from meshinfer.base.bounds import at_least, between, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
 from meshinfer.wire.codec import Registry
+from meshinfer.wire.images import PromptImages
 
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
@@ -118,6 +119,8 @@ class OpenSession:
     outline: PromptOutline = PromptOutline()
     stores_cache: bool = False
     """Its KV cache may be written to disks. Origins of earlier releases cannot ask their clients, so they do not allow it."""
+    images: PromptImages = ()
+    """Those whose image ids are in `token_ids`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from typing import Literal
 from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Workload
+from meshinfer.wire.images import Image, PromptImage
 from meshinfer.wire.records import DraftCounts, PromptOutline, Sampling
 
 FinishReason = Literal["stop", "length"]
@@ -44,6 +45,10 @@ class GenerateRequest:
     """Where its messages begin."""
     stores_cache: bool = True
     """Its client allows its KV cache on disks."""
+    images: tuple[PromptImage, ...] = ()
+    """Those whose image ids are in `prompt_ids`."""
+    image_files: tuple[Image, ...] = field(default=(), repr=False)
+    """One for each digest in `images`."""
 
 
 @dataclass(frozen=True, slots=True)

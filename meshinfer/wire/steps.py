@@ -25,6 +25,7 @@ from typing import Annotated, Literal
 
 from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireSessionId
+from meshinfer.wire.images import PromptImages
 from meshinfer.wire.records import Position, Sampling, TokenId
 
 CacheNumber = Annotated[int, between(0, 2**53)]
@@ -89,6 +90,7 @@ class SessionStart:
     """A stage takes a snapshot when a step ends at one of these positions (`pipeline.snapshots`). The most valuable first."""
     stores_cache: bool = False
     """See `OpenSession`."""
+    images: PromptImages = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,29 @@
+"""Requests for embeddings, and for the scores of a reranker. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import between, sized
+from meshinfer.base.ids import ModelId, SessionId
+
+
+@dataclass(frozen=True, slots=True)
+class EmbedderInput:
+    """One text, or a query and a document, with its special tokens."""
+
+    token_ids: Annotated[tuple[Annotated[int, between(0, 2**31 - 1)], ...], sized(1, 2**20)]
+    second_start: Annotated[int, between(0, 2**20)] = 0
+    """The tokens from here on have token type 1. 0: none has."""
+
+
+@dataclass(frozen=True, slots=True)
+class EmbedRequest:
+    """Inputs for a model with an `EmbedderCard`. The API has checked their ids and lengths."""
+
+    session_id: SessionId
+    model_id: ModelId
+    inputs: tuple[EmbedderInput, ...]
+    client: str = ""
+    """Identifies the client program, for fair queueing."""

@@ -1,0 +1,156 @@
+"""Images in prompts, and the token ids that stand for them. Pure.
+
+    Image ── its size ──▶ ImageLayout ── `place_image` ──▶ token ids, PromptImage
+      └──── its pixels, only if they must be computed ──▶ the first stage's vision encoder ──▶ one row of features per position
+
+A position that takes the encoder's output has an *image id* in place of a token id: 30 bits of a hash of the image, above every
+vocabulary. So whatever compares or hashes token ids tells images apart: the prefix cache, blocks, replicas and failover.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated
+
+from meshinfer.base.bounds import between, sized
+
+FIRST_IMAGE_ID = 2**30
+IMAGE_MARK = FIRST_IMAGE_ID - 1
+"""Stands for a whole image in a rendered conversation, until its layout is known."""
+
+MAX_IMAGES = 128
+"""In one prompt."""
+MAX_IMAGE_PIXELS = 2048 * 2048
+"""Larger images are scaled down when they are decoded. Qwen makes 4,096 tokens of so many."""
+MAX_IMAGE_BYTES = 16 * 2**20
+"""Enough for `MAX_IMAGE_PIXELS` of noise as PNG."""
+MAX_IMAGE_TOKENS = 2**16
+
+ImageDigest = Annotated[bytes, sized(32, 32)]
+Side = Annotated[int, between(1, 2**16)]
+_Id = Annotated[int, between(0, IMAGE_MARK - 1)]
+_Offset = Annotated[int, between(0, 2**31 - 1)]
+
+
+@dataclass(frozen=True, slots=True)
+class Image:
+    """An image that was decoded and checked: upright, opaque, 8-bit RGB."""
+
+    digest: ImageDigest
+    """SHA-256 of `data`."""
+    width: Side
+    height: Side
+    data: Annotated[bytes, sized(1, MAX_IMAGE_BYTES)]
+    """A PNG or JPEG file without metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class ImageRun:
+    """Consecutive positions that take the vision encoder's output. A model that cuts an image into tiles has several."""
+
+    start: _Offset
+    """Counted from the image's first token."""
+    tokens: Annotated[int, between(1, MAX_IMAGE_TOKENS)]
+    token_id: _Id
+    """The model's own placeholder. Stages look it up in per-layer embeddings."""
+    columns: Annotated[int, between(0, MAX_IMAGE_TOKENS)] = 0
+    """With M-RoPE: the width of its grid, which is filled row by row. 0: its positions count like those of text."""
+    is_bidirectional: bool = False
+    """Its tokens attend to each other in both directions, so they are computed in one step."""
+
+    @property
+    def rope_positions(self) -> int:
+        """How far it advances the rotary position."""
+        return max(self.columns, -(-self.tokens // self.columns)) if self.columns else self.tokens
+
+
+Runs = Annotated[tuple[ImageRun, ...], sized(1, 1024)]
+
+
+@dataclass(frozen=True, slots=True)
+class ImageLayout:
+    """The tokens of an image of some size. They replace all that a chat template writes for an image."""
+
+    token_ids: Annotated[tuple[_Id, ...], sized(1, MAX_IMAGE_TOKENS)]
+    """With the markers around and between the runs, and `ImageRun.token_id` within them."""
+    runs: Runs
+    """Ascending."""
+
+
+@dataclass(frozen=True, slots=True)
+class PromptImage:
+    """An image at its place in a prompt."""
+
+    digest: ImageDigest
+    start: _Offset
+    """The position of its layout's first token."""
+    runs: Runs
+
+
+PromptImages = Annotated[tuple[PromptImage, ...], sized(0, MAX_IMAGES)]
+"""Ascending."""
+
+
+def place_image(digest: bytes, layout: ImageLayout, start: int) -> tuple[list[int], PromptImage]:
+    """The ids of an image that begins at position `start`, with image ids in its runs."""
+    ids = list(layout.token_ids)
+    noise = struct.unpack(f"<{len(ids)}I", hashlib.shake_256(digest + repr(layout.runs).encode()).digest(4 * len(ids)))
+    for run in layout.runs:
+        ids[run.start : run.start + run.tokens] = (
+            FIRST_IMAGE_ID + bits % FIRST_IMAGE_ID for bits in noise[run.start : run.start + run.tokens]
+        )
+    return ids, PromptImage(digest, start, layout.runs)
+
+
+@dataclass(frozen=True, slots=True)
+class RunPart:
+    """The part of a run that lies in a step."""
+
+    digest: bytes
+    run: ImageRun
+    position: int
+    """Of its first token, in the session."""
+    count: int
+    skipped: int
+    """Tokens of the run before it."""
+    feature_row: int
+    """Of its first token, in the image's features. These have the rows of all runs, in order."""
+
+
+def run_parts(images: Sequence[PromptImage], position: int, count: int) -> Iterator[RunPart]:
+    """The parts of runs among the positions `[position, position + count)`, ascending."""
+    for image in images:
+        row = 0
+        for run in image.runs:
+            start = image.start + run.start
+            first, end = max(start, position), min(start + run.tokens, position + count)
+            if first < end:
+                yield RunPart(image.digest, run, first, end - first, first - start, row + first - start)
+            row += run.tokens
+
+
+def rope_offset(images: Sequence[PromptImage], position: int) -> int:
+    """What M-RoPE adds to the position of a text token, or of a run's first token. It is at most 0."""
+    ended = (run for image in images for run in image.runs if image.start + run.start + run.tokens <= position)
+    return sum(run.rope_positions - run.tokens for run in ended)
+
+
+def rope_positions(images: Sequence[PromptImage], position: int, count: int) -> list[tuple[int, int, int]]:
+    """M-RoPE's (time, row, column) for each of the positions `[position, position + count)`."""
+    found: list[tuple[int, int, int]] = []
+
+    def add_text(end: int) -> None:
+        offset = rope_offset(images, position + len(found))
+        found.extend((at + offset,) * 3 for at in range(position + len(found), end))
+
+    for part in run_parts(images, position, count):
+        if columns := part.run.columns:
+            add_text(part.position)
+            base = part.position - part.skipped + rope_offset(images, part.position)
+            cells = range(part.skipped, part.skipped + part.count)
+            found.extend((base, base + cell // columns, base + cell % columns) for cell in cells)
+    add_text(position + count)
+    return found
