@@ -27,6 +27,8 @@ class Workload:
     objective: Objective = "latency"
     draft: OptionalModelId = ""
     """A small model for speculative decoding, on the node of the first stage. Empty: none."""
+    images: bool = False
+    """The model's vision encoder must be placed too. Otherwise it is left out if it does not fit."""
 
     @property
     def pool_tokens(self) -> int:
