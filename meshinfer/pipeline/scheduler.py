@@ -449,6 +449,7 @@ class FirstStage:
                 has_grammar=record.has_grammar,
                 snapshots=session.snapshots,
                 stores_cache=record.stores_cache and record.shares_caches,
+                images=record.images,
             )
         )
         others_may_have_it = self._is_newcomer and record.shares_caches and len(record.token_ids) >= LONG_PROMPT_TOKENS

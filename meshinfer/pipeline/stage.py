@@ -32,7 +32,7 @@ from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor
-from meshinfer.wire.images import PromptImage
+from meshinfer.wire.images import PromptImage, check_ids
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
 
 _CAN_READ = 1 << 30
@@ -487,7 +487,7 @@ class PipelineStage(EngineStage):
         if alone and (control.recalls * control.samples or [count for _, _, count in control.rows] != [length]):
             raise ProtocolError(f"rows {control.rows} in a step of {length} tokens", expected="one session, whole")
         view = ids.data.cast("i")
-        if min(view) < 0 or max(view) >= self.vocab_size:
-            raise ProtocolError(
-                f"token ids from {min(view)} to {max(view)}", expected=f"ids of the vocabulary: below {self.vocab_size}"
-            )
+        started = {start.number: start.images for start in control.started}
+        for row, (number, position, count) in enumerate(control.rows):
+            images = started[number] if number in started else self.images_of(number)
+            check_ids(view[row * length : (row + 1) * length], self.vocab_size, images, position, count)

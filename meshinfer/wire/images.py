@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from meshinfer.base.bounds import between, sized
+from meshinfer.base.errors import ProtocolError
 
 FIRST_IMAGE_ID = 2**30
 IMAGE_MARK = FIRST_IMAGE_ID - 1
@@ -130,6 +131,26 @@ def run_parts(images: Sequence[PromptImage], position: int, count: int) -> Itera
             if first < end:
                 yield RunPart(image.digest, run, first, end - first, first - start, row + first - start)
             row += run.tokens
+
+
+def check_ids(ids: Sequence[int], vocab_size: int, images: Sequence[PromptImage], position: int, count: int) -> None:
+    """Check a row of `count` tokens from `position` on, which padding may follow.
+
+    Raises:
+        ProtocolError: a run has anything but image ids, or another id is outside the vocabulary.
+    """
+    texts, end = list[Sequence[int]](), 0
+    for part in run_parts(images, position, count):
+        start = part.position - position
+        if start < end or min(ids[start : start + part.count]) < FIRST_IMAGE_ID:
+            raise ProtocolError(f"the image at position {part.position}", expected="image ids of its own")
+        texts += ids[end:start], (part.run.token_id,)
+        end = start + part.count
+    for text in (*texts, ids[end:]):
+        if text and (min(text) < 0 or max(text) >= vocab_size):
+            raise ProtocolError(
+                f"token ids from {min(text)} to {max(text)}", expected=f"ids of the vocabulary: below {vocab_size}"
+            )
 
 
 def rope_offset(images: Sequence[PromptImage], position: int) -> int:
