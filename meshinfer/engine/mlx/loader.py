@@ -31,6 +31,7 @@ import mlx.core as mx
 import mlx_lm
 from mlx import nn
 from mlx.utils import tree_flatten
+from mlx_lm.models import llama
 from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
@@ -41,6 +42,7 @@ from meshinfer.engine.mlx.gguf.layers import convert_blocks, use_blocks, without
 from meshinfer.engine.mlx.gguf.weights import rope_arrays, set_weights
 from meshinfer.engine.mlx.graph import LazyGraph
 from meshinfer.engine.mlx.headers import checked_weights, directory_with
+from meshinfer.engine.mlx.idefics import IdeficsArguments, text_weights
 from meshinfer.engine.mlx.memory import reporting_out_of_memory, wire_weights
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.structure import Structure, arrays_in, layers_of
@@ -62,7 +64,7 @@ from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_refusal
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
-from meshinfer.models.formats.runnable import check_config
+from meshinfer.models.formats.runnable import IDEFICS_TYPES, check_config
 from meshinfer.topology.kv_format import KvFormat
 
 LoadObserver = Callable[[int, int, int], None]
@@ -249,11 +251,12 @@ def _load(directory: Path, chosen: Path, *, strict: bool) -> tuple[nn.Module, di
 
 def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     """mlx-lm's classes for a model and its arguments. One that was a GGUF file gets layers for blocks."""
-    model_class, arguments_class = _get_classes(config)
+    is_idefics = config.get("model_type") in IDEFICS_TYPES
+    model_class, arguments_class = (llama.Model, IdeficsArguments) if is_idefics else _get_classes(config)
     kinds, prefix = config.get(BLOCKS), _PREFIXES.get(str(config.get("model_type")), "")
     if kinds is not None and config.get("model_type") == "gemma2" and "sliding_window_pattern" in config:
         model_class = partial(WindowedGemma2, window_tokens=config["sliding_window"])
-    if kinds is None and not prefix and config.get("model_type") not in FAMILIES:
+    if kinds is None and not prefix and not is_idefics and config.get("model_type") not in FAMILIES:
         return model_class, arguments_class
 
     def build(arguments: Any) -> Any:
@@ -263,6 +266,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
             use_blocks(model, kinds)
 
         def sanitize_known(weights: dict[str, mx.array]) -> Any:
+            weights = text_weights(weights) if is_idefics else weights
             # mlx-lm drops the tensors of an MTP head only from some files.
             known = without_head(config, weights if kinds is None else without_unused(weights))
             return sanitize({name.removeprefix(prefix): array for name, array in known.items()})

@@ -33,6 +33,9 @@ from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.own_code import check_code, code_files, names_code
 from meshinfer.models.formats.weight_files import find_weight_files
 
+IDEFICS_TYPES = ("idefics3", "smolvlm")
+"""Model types whose language model runs as mlx-lm's llama (`engine.mlx.idefics`)."""
+
 _MODEL_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 """Restricted because it becomes part of a file name."""
 
@@ -115,7 +118,7 @@ def check_config(
 
 def is_supported(model_type: str) -> bool:
     """Whether the installed mlx-lm has this architecture. Reads mlx-lm's files, because importing it would load MLX."""
-    module = _remapped().get(model_type, model_type)
+    module = "llama" if model_type in IDEFICS_TYPES else _remapped().get(model_type, model_type)
     return _MODEL_TYPE.fullmatch(module) is not None and _is_architecture(module)
 
 
