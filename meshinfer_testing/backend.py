@@ -11,7 +11,7 @@ Not modelled: memory that changes over time, changing links, longer prefill for 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -29,7 +29,7 @@ from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore, CacheLimits
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
-from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.control import CacheReports
@@ -41,6 +41,7 @@ from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 from meshinfer_testing.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
@@ -279,6 +280,22 @@ class FakeBackend:
         self.keep_alive[model_id] = seconds
 
     # --- generating -----------------------------------------------------------------------------
+
+    def take_images(self) -> None:
+        """Give the model a vision encoder."""
+        self._card = replace(self._card, vision=VisionCard("mlx", TensorBytes(packed_bytes=MIB), MIB, 10**9, 20))
+
+    async def image_layouts(
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
+    ) -> Sequence[ImageLayout]:
+        """An image has a token for every 64 pixels of its width, between `[` and `]`. It waits for the script's `load`."""
+        del workload
+        assert (await self.model_card(model_id)).vision
+        if self.script.load is not None:
+            await self.script.load.wait()
+        begin, end = self._tokenizer.encode("[]").ids
+        counts = (-(-width // 64) for width, _ in sizes)
+        return [ImageLayout((begin, *(0,) * count, end), (ImageRun(1, count, 0),)) for count in counts]
 
     @asynccontextmanager
     async def generate(self, request: GenerateRequest) -> AsyncGenerator[EventStream]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -20,6 +20,7 @@ from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, not_in_mesh
+from meshinfer.planning.model_card import ModelCard
 
 _Fact = TypeVar("_Fact")
 
@@ -47,6 +48,19 @@ async def facts_in_time(
     return found
 
 
+def card_capabilities(card: ModelCard) -> list[str]:
+    """What a model can do according to its card, in Ollama's words."""
+    return ["completion", "vision"] if card.vision else ["completion"]
+
+
+@dataclass(frozen=True, slots=True)
+class _Facts:
+    """What follows from a model's card. Empty if that did not arrive in time."""
+
+    context_tokens: int | None = None
+    capabilities: Sequence[str] = ()
+
+
 class ModelsApi(Endpoints):
     """GET /v1/models, /v1/models/{id} and /models."""
 
@@ -60,8 +74,8 @@ class ModelsApi(Endpoints):
         """The models of the mesh, for clients of OpenAI and Anthropic."""
         del request
         held = self._backend.models()
-        contexts = await self._contexts(held)
-        return await json_made_in_thread(lambda: self._page(held, contexts))
+        facts = await self._facts(held)
+        return await json_made_in_thread(lambda: self._page(held, facts))
 
     @route("GET", "/v1/models/{model_id:path}", answer=ModelAnswer)
     async def _one(self, request: Request) -> Response:
@@ -70,7 +84,7 @@ class ModelsApi(Endpoints):
         model_id = model_id_of(request.path_params["model_id"], [entry.model_id for entry in held])
         for entry in held:
             if entry.model_id == model_id:
-                return JSONResponse(self._public(entry, await self._contexts([entry])))
+                return JSONResponse(self._public(entry, (await self._facts([entry]))[model_id]))
         raise not_in_mesh(model_id, (entry.model_id for entry in held))
 
     @route("GET", "/models", answer=CatalogueAnswer)
@@ -78,7 +92,7 @@ class ModelsApi(Endpoints):
         """The models of the mesh, those being transferred to a node, and those that can be pulled by a short name."""
         del request
         held = self._backend.models()
-        contexts = await self._contexts(held)
+        facts = await self._facts(held)
         transfers = [
             {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
             for card in self._backend.topology().nodes
@@ -86,23 +100,29 @@ class ModelsApi(Endpoints):
         ]
         return await json_made_in_thread(
             lambda: {
-                "models": [{**entry_to_json(entry), "context_length": contexts.get(entry.model_id)} for entry in held],
+                "models": [_listed(entry, facts[entry.model_id]) for entry in held],
                 "transfers": transfers,
                 "known": [asdict(model) for model in KNOWN],
                 # OpenAI's list is for clients with a base URL that lacks the `/v1`.
-                **self._page(held, contexts),
+                **self._page(held, facts),
             }
         )
 
-    async def _contexts(self, held: Sequence[ModelEntry]) -> dict[ModelId, int]:
-        return await facts_in_time(self._backend.usable_context, (entry.model_id for entry in held))
+    async def _facts(self, held: Sequence[ModelEntry]) -> dict[ModelId, _Facts]:
+        async def get(model_id: ModelId) -> _Facts:
+            card = await self._backend.model_card(model_id)
+            return _Facts(await self._backend.usable_context(model_id), card_capabilities(card))
 
-    def _page(self, held: Sequence[ModelEntry], contexts: Mapping[ModelId, int]) -> dict[str, Any]:
+        model_ids = [entry.model_id for entry in held]
+        return dict.fromkeys(model_ids, _Facts()) | await facts_in_time(get, model_ids)
+
+    def _page(self, held: Sequence[ModelEntry], facts: Mapping[ModelId, _Facts]) -> dict[str, Any]:
         ids = [entry.model_id for entry in held]
         ends = {"first_id": ids[0], "last_id": ids[-1]} if ids else {"first_id": None, "last_id": None}
-        return {"object": "list", "data": [self._public(entry, contexts) for entry in held], "has_more": False, **ends}
+        data = [self._public(entry, facts[entry.model_id]) for entry in held]
+        return {"object": "list", "data": data, "has_more": False, **ends}
 
-    def _public(self, entry: ModelEntry, contexts: Mapping[ModelId, int]) -> dict[str, Any]:
+    def _public(self, entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
         # Clients keep or ignore unknown fields, so the fields of both protocols can stand side by side.
         about = {key: value for key, value in entry_to_json(entry).items() if key != "model_id"}
         return {
@@ -114,9 +134,23 @@ class ModelsApi(Endpoints):
             "display_name": entry.model_id,
             "created_at": datetime.fromtimestamp(self._started, UTC).isoformat(),
             "lifecycle": "active",
-            **(dict.fromkeys(_CONTEXT_FIELDS, contexts[entry.model_id]) if entry.model_id in contexts else {}),
-            "meshinfer": about,
+            **(dict.fromkeys(_CONTEXT_FIELDS, facts.context_tokens) if facts.context_tokens is not None else {}),
+            **(_modalities(facts.capabilities) if facts.capabilities else {}),
+            "meshinfer": {**about, "capabilities": facts.capabilities},
         }
+
+
+def _modalities(capabilities: Sequence[str]) -> dict[str, Any]:
+    """Whether a model takes images, in the fields of OpenRouter and Anthropic."""
+    takes_images = "vision" in capabilities
+    return {
+        "architecture": {"input_modalities": ["text", "image"] if takes_images else ["text"]},
+        "capabilities": {"image_input": {"supported": takes_images}},
+    }
+
+
+def _listed(entry: ModelEntry, facts: _Facts) -> dict[str, Any]:
+    return {**entry_to_json(entry), "context_length": facts.context_tokens, "capabilities": facts.capabilities}
 
 
 def entry_to_json(entry: ModelEntry) -> dict[str, Any]:

@@ -112,6 +112,18 @@ class RemarksAnswer(TypedDict):
     remarks: dict[str, list[NodeRemark]]
 
 
+class Architecture(TypedDict):
+    input_modalities: list[Literal["text", "image"]]
+
+
+class Support(TypedDict):
+    supported: bool
+
+
+class Capabilities(TypedDict):
+    image_input: Support
+
+
 class ModelAnswer(TypedDict):
     """A model, with the fields of both OpenAI's and Anthropic's API."""
 
@@ -125,6 +137,8 @@ class ModelAnswer(TypedDict):
     context_length: NotRequired[int]
     max_model_len: NotRequired[int]
     max_input_tokens: NotRequired[int]
+    architecture: NotRequired[Architecture]
+    capabilities: NotRequired[Capabilities]
 
 
 class ModelsAnswer(TypedDict):
@@ -147,8 +161,21 @@ class TransferAnswer(TypedDict):
     bytes_per_second: int
 
 
+class ListedModel(TypedDict):
+    """`capabilities` has `vision` if it takes images. It is empty, and `context_length` null, if its nodes did not respond."""
+
+    model_id: str
+    digest: str
+    file_bytes: int
+    node_ids: list[str]
+    instance_state: str
+    part_bytes: dict[str, int]
+    context_length: int | None
+    capabilities: list[str]
+
+
 class CatalogueAnswer(ModelsAnswer):
-    models: list[ModelEntry]
+    models: list[ListedModel]
     transfers: list[TransferAnswer]
     known: list[KnownModel]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Any
 
 from meshinfer.models.formats.gguf import GGML_TYPES, kind_of
@@ -53,9 +54,9 @@ def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
     }
 
 
-def capabilities(template: str, *, can_infill: bool = False) -> list[str]:
+def capabilities(template: str, *, can_infill: bool = False, of_card: Sequence[str] = ("completion",)) -> list[str]:
     """The capabilities of a model with this chat template. An empty template indicates a base model."""
-    found = ["completion"]
+    found = list(of_card)
     if re.search(r"\btools\b", template):
         found.append("tools")
     if can_infill:

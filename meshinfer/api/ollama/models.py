@@ -23,7 +23,7 @@ from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_names import mesh_name
-from meshinfer.api.models import facts_in_time
+from meshinfer.api.models import card_capabilities, facts_in_time
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.request_fields import model_id_of
@@ -127,7 +127,7 @@ class OllamaModelsApi(Endpoints):
                 "template": template,
                 "details": details(card),
                 "model_info": model_info(card, context),
-                "capabilities": capabilities(template + tools, can_infill=inserts),
+                "capabilities": capabilities(template + tools, can_infill=inserts, of_card=card_capabilities(card)),
                 "modified_at": timestamp(self._started),
             }
         )
@@ -182,6 +182,7 @@ def _about(entry: ModelEntry, card: ModelCard | None, context_tokens: int) -> di
         "size": entry.file_bytes,
         "digest": entry.digest,
         "details": details(card) | ({"context_length": context_tokens} if context_tokens else {}),
+        **({"capabilities": card_capabilities(card)} if card else {}),
     }
 
 

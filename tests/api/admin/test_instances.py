@@ -198,7 +198,8 @@ async def test_state_agrees_with_the_single_routes(tmp_path: Path):
         assert (await server.http("GET", "/topology")).json() == state["topology"]
         assert set(state["topology"]["nodes"]) == set(NODE_IDS)
         assert state["instances"][0]["model_id"] == MODEL
-        assert (await server.http("GET", "/models")).json()["models"] == [{**state["models"][0], "context_length": 512}]
+        listed = {**state["models"][0], "context_length": 512, "capabilities": ["completion"]}
+        assert (await server.http("GET", "/models")).json()["models"] == [listed]
         assert "hello" not in str(state)
 
 
