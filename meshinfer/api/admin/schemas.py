@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Literal, NotRequired
 
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
@@ -161,21 +162,17 @@ class TransferAnswer(TypedDict):
     bytes_per_second: int
 
 
-class ListedModel(TypedDict):
-    """`capabilities` has `vision` if it takes images. It is empty, and `context_length` null, if its nodes did not respond."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ModelEntry(ModelEntry):
+    """A model of the mesh. `capabilities` is empty, and `context_length` null, if its nodes did not respond in time."""
 
-    model_id: str
-    digest: str
-    file_bytes: int
-    node_ids: list[str]
-    instance_state: str
-    part_bytes: dict[str, int]
     context_length: int | None
     capabilities: list[str]
+    """As in Ollama's API: `vision` if it takes images."""
 
 
 class CatalogueAnswer(ModelsAnswer):
-    models: list[ListedModel]
+    models: list[_ModelEntry]
     transfers: list[TransferAnswer]
     known: list[KnownModel]
 
