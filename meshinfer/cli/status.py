@@ -203,6 +203,7 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
     sent = "" if encoding == "exact" else f", activations as {encoding}"
     draft = f", draft {placement['draft']}" if placement.get("draft") else ""
     draft += ", MTP head" if placement.get("mtp") else ""
+    draft += ", vision encoder" if placement.get("vision") else ""
     # libp2p: the usual, direct one.
     channel = "" if placement["channel"] == "libp2p" else f" over {placement['channel']} (not encrypted)"
     heading = Text.assemble(

@@ -160,14 +160,19 @@ def _each_checksum(file: FilePieces) -> list[bytes]:
 
 def needed_by_head(index: PieceIndex, head: MtpCard | None) -> tuple[Piece, ...]:
     """The pieces that a last stage needs in addition for an MTP head: the embedding, and the model's own `head`."""
-    spans = head.spans if head else ()
+    embedding = (piece for piece in index.pieces if piece.use == FIRST)
+    return tuple(sorted({*embedding, *pieces_in(index, head.spans if head else ())}, key=lambda piece: piece.number))
+
+
+def pieces_in(index: PieceIndex, spans: Sequence[tuple[str, int, int]]) -> tuple[Piece, ...]:
+    """The pieces that overlap any of these (file, begin, end)."""
     files = {file for file, _, _ in spans}
 
-    def is_in_head(piece: Piece) -> bool:
+    def overlaps(piece: Piece) -> bool:
         stop = piece.offset + piece.length
         return any(piece.file == file and piece.offset < end and begin < stop for file, begin, end in spans)
 
-    return tuple(piece for piece in index.pieces if piece.use == FIRST or (piece.file in files and is_in_head(piece)))
+    return tuple(piece for piece in index.pieces if piece.file in files and overlaps(piece))
 
 
 def check_index(index: PieceIndex, files: Collection[ModelFile]) -> None:

@@ -32,4 +32,4 @@ def furthest(capacity: NodeCapacity, bounds: Sequence[int]) -> tuple[int, ...]:
             whole -= needs.spared_bytes
         # The last stage also holds the LM head, so the last position has its own limit.
         ends.append(last if whole <= limit else max(start, bisect_right(sums, limit, start, last) - 1))
-    return tuple(ends)
+    return tuple(ends) if capacity.may_be_first else (0, *ends[1:])

@@ -1,7 +1,7 @@
 """Memory that a seat of llama.cpp needs on each device and in each pool (`topology.devices`).
 
     each device   its layers' weights as stored, their KV caches and states, and a compute buffer
-    the last one  also the LM head and its logits, and the draft model
+    the last one  also the LM head and its logits, and the draft model and vision encoder
     the RAM       also the embedding, experts that the CPU computes, snapshots, replay logs and parked conversations
 
 llama.cpp allocates all of it when it loads the layers. Sizes of layer ranges are differences of prefix sums, because the
@@ -124,11 +124,15 @@ class LlamaNeeds:
         self._staging = max(each[0] + each[1] for each in sizes.values()) // 2
         self._logits = (concurrency + SPARE_LOGIT_ROWS) * card.vocab_size * _FLOAT_BYTES
         self._compute = self._compute_bytes(sizes)
-        self._draft = DeviceBytes()
+        self._first = DeviceBytes()
+        """What only the first stage has on its last device."""
         if (draft := card.draft) is not None:
             tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
-            needs = LlamaNeeds(draft, tokens, 1, prefill_chunk_tokens, kv_format)
-            self._draft = needs.on_cpu(0, draft.layer_count, Offload())
+            needs = LlamaNeeds(replace(draft, vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
+            self._first = needs.on_cpu(0, draft.layer_count, Offload())
+        if (vision := card.vision) is not None:
+            weights, activations = self._first.weights + _stored(vision.weights), self._first.activations
+            self._first = replace(self._first, weights=weights, activations=activations + vision.working_bytes)
 
     def _sizes(self, layer: LayerCard) -> tuple[int, int, int, int, int]:
         """Bytes of a layer's (weights without experts, experts, KV cache, states, snapshot)."""
@@ -161,12 +165,12 @@ class LlamaNeeds:
 
     def _ends(self, start: int, end: int, *, has_embedding: bool) -> DeviceBytes:
         """What the seat's last device holds besides its layers. A tied LM head needs no copy of an embedding that is there."""
-        card, draft = self.card, self._draft if start == 0 else DeviceBytes()
+        card, first = self.card, self._first if start == 0 else DeviceBytes()
         if end < card.layer_count:
-            return draft
+            return first
         tied = _stored(card.embedding) if card.tied_embeddings and not has_embedding else 0
-        weights = draft.weights + _stored(card.head) + tied
-        return replace(draft, weights=weights, activations=draft.activations + self._logits)
+        weights = first.weights + _stored(card.head) + tied
+        return replace(first, weights=weights, activations=first.activations + self._logits)
 
     def placeholder_bytes(self, start: int, end: int) -> tuple[int, int]:
         """The caches that the device with the seat's first layer holds for layers of other stages, and their snapshot."""

@@ -26,6 +26,7 @@ from meshinfer.planning.model_card import (
     LayerCard,
     ModelCard,
     with_kv_format,
+    with_vision,
 )
 from meshinfer.planning.plan import SeatMemory
 from meshinfer.planning.work import recurrence_of
@@ -76,6 +77,7 @@ def seat_memory(
     the caller knows whether that seat is freed before this one is loaded.
     """
     seat = placement.seats[seat_index]
+    card = with_vision(card, wanted=placement.vision and seat.start == 0)
     if placement.engine_of(seat) == LLAMA_ENGINE:
         pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
         return LlamaNeeds(card, *pool, placement.snapshots).seat_memory(seat.start, seat.end, seat.offload, node)
@@ -97,13 +99,13 @@ def seat_memory(
         tokens = placement.pool_tokens
         parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
         snapshot = _bytes_per_rank(parts, seat.ranks)
+    vision_weights, vision_working = vision_bytes(card, arithmetic)
     return SeatMemory(
         node_id=node.node_id,
-        weight_bytes=weights + draft_weights + head_weights,
+        weight_bytes=weights + draft_weights + head_weights + vision_weights,
         cache_bytes=cache + draft_cache + head_cache + placement.snapshots * snapshot,
-        activation_bytes=activation_bytes(
-            card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1
-        ),
+        activation_bytes=vision_working
+        + activation_bytes(card, *terms, has_only_last_layer=seat.start == card.layer_count - 1 and seat.ranks == 1),
         overhead_bytes=node.runner_overhead_bytes,
         free_bytes=node.memory_free_bytes,
         state_bytes=(placement.concurrency + SAVED_STATES) * card.state_bytes(seat.start, seat.end) // seat.ranks,
@@ -149,6 +151,11 @@ def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithme
     cache = cache_bytes(draft, 0, layers, tokens, 1, arithmetic, DRAFT_CHUNK_TOKENS)  # with the copy of the states
     saved_windows = snapshot_bytes(draft, 0, layers, tokens, arithmetic) - draft.state_bytes(0, layers)
     return draft.weight_bytes(0, layers, arithmetic), cache + saved_windows
+
+
+def vision_bytes(card: ModelCard, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+    """Weights and working memory of the vision encoder. Steps run while an image is half encoded, so their peaks add up."""
+    return (card.vision.weights.resident(arithmetic), card.vision.working_bytes) if card.vision else (0, 0)
 
 
 def mtp_bytes(card: ModelCard, start: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
@@ -311,7 +318,7 @@ class RangeNeeds:
     layers: tuple[int, ...]
     """Prefix sums: bytes (weights and KV caches) of the layers before each position, `layer_count + 1` of them."""
     first_bytes: int
-    """What the first stage holds in addition to its layers: the embedding, and the draft model if there is one."""
+    """What the first stage holds in addition to its layers: the embedding, and any draft model and vision encoder."""
     last_bytes: int
     """What the last stage holds in addition to its layers: final norm, LM head and MTP head, and the embedding if they need it."""
     shared_bytes: int
@@ -350,7 +357,7 @@ class RangeNeeds:
         activations = activation_bytes(*terms)
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),
-            first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic)),
+            first_bytes=embedding + sum(draft_bytes(card, context_tokens, arithmetic) + vision_bytes(card, arithmetic)),
             last_bytes=card.head.resident(arithmetic) + tied + sum(mtp_bytes(card, 0, arithmetic)),
             shared_bytes=tied,
             everywhere_bytes=card.every_stage.resident(arithmetic) + activations,
@@ -380,6 +387,8 @@ class NodeCapacity:
     free_bytes: int
     reach: Mapping[int, int] | None = None
     """By first layer, the furthest end of a seat, if the sums only estimate that: on a node with several pools or engines."""
+    may_be_first: bool = True
+    """False if the node cannot run the vision encoder."""
 
     def need(self, start: int, end: int) -> int:
         """Bytes of a seat that holds layers `[start, end)`, its runner's overhead included."""
@@ -391,11 +400,13 @@ class NodeCapacity:
         An integer, so that all nodes compute the same.
         """
         share = -(-self.need(start, end) * FULL // max(1, self.free_bytes))
-        if self.reach is None:
+        if self.reach is None and self.may_be_first:
             return share
         return min(share, FULL) if self.fits(start, end) else max(share, FULL + 1)
 
     def fits(self, start: int, end: int) -> bool:
+        if start == 0 and not self.may_be_first:
+            return False
         return self.need(start, end) <= self.free_bytes if self.reach is None else end <= self.reach[start]
 
 

@@ -102,7 +102,7 @@ class VisionCard:
     """A vision encoder with its projector. It runs on the node of the first stage, whose input it computes."""
 
     engine: Annotated[str, sized(1, 32)]
-    """The engine that runs it, and so the first stage."""
+    """The engine that runs it, and so all stages: they must agree on positions and masks."""
     weights: TensorBytes
     working_bytes: Count
     """Peak memory for the largest image, without the weights: libraries, pixels, temporary arrays and features."""
@@ -116,8 +116,6 @@ class VisionCard:
     """The optional extra of meshinfer that its node needs. Empty: none."""
     first_layers: Count = 1
     """Layers that take its features, and so belong to the first stage. Qwen3-VL's DeepStack has several."""
-    has_plain_positions: bool = True
-    """Later stages treat images like text. False with M-RoPE or bidirectional attention: all stages then need `engine`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,6 +298,18 @@ def with_kv_format(card: ModelCard, kv_format: KvFormat) -> ModelCard:
     return (
         card if (kv_format, draft) == (card.kv_format, card.draft) else replace(card, kv_format=kv_format, draft=draft)
     )
+
+
+def with_vision(card: ModelCard, *, wanted: bool) -> ModelCard:
+    """`card` as it is placed: with its vision encoder and the cut points that this leaves, or for text only."""
+    if card.vision is None:
+        return card
+    if not wanted:
+        return replace(card, vision=None)
+    if (least := card.vision.first_layers) <= 1:
+        return card
+    engines = (replace(each, cut_points=tuple(at for at in each.cut_points if at >= least)) for each in card.engines)
+    return replace(card, cut_points=tuple(at for at in card.cut_points if at >= least), engines=tuple(engines))
 
 
 def draft_of(card: ModelCard) -> str:

@@ -6,6 +6,8 @@
     D  time of a stage for one decode step          n  output tokens
     k  prefill chunks after the first: they overlap, so each adds the slowest stage or transfer
 
+With a vision encoder, the first stage adds its time for `vision.IMAGES_PER_REQUEST` images per request.
+
 Each objective minimises something else:
 
 - `latency`: J of one typical request alone, with D and C of one session.

@@ -9,7 +9,7 @@ from itertools import pairwise, permutations
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
-from meshinfer.planning import engine_texts, preview_texts
+from meshinfer.planning import engine_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up, sum_seconds
 from meshinfer.planning.cost import ModelWork
 from meshinfer.planning.cut_points import boundaries
@@ -18,7 +18,7 @@ from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
-from meshinfer.planning.model_card import ModelCard, with_kv_format
+from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision
 from meshinfer.planning.mtp import with_head
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
 from meshinfer.planning.plan import Plan, Refusal, SeatMemory
@@ -89,6 +89,12 @@ def validate_placement(
             return refuse("tensor", preview_texts.cannot_add_up(topology, ranks))
     if placement.activations != "exact" and (exact_only := exact_only_nodes(topology)):
         return refuse("build", exact_only)
+    needs_images = workload is not None and workload.images
+    if placement.vision or needs_images:
+        why = _why_no_encoder(placement, topology, card, prefill_chunk_tokens)
+        if why and needs_images:
+            return refuse(*why)
+        placement = replace(placement, vision=not why)
     if placement.mtp:  # adding a head would make a repair load the last stage again
         placement = with_head(card, placement, nodes, prefill_chunk_tokens)
     placement = with_snapshots(card, placement, nodes, prefill_chunk_tokens)
@@ -152,10 +158,31 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
         return None
     if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
         return refused(why)
-    needs = LlamaNeeds(card, placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format)
+    needs = LlamaNeeds(
+        with_vision(card, wanted=False),
+        placement.context_tokens,
+        placement.concurrency,
+        chunk_tokens,
+        placement.kv_format,
+    )
     seats = (seat for seat in placement.seats if placement.engine_of(seat) == LLAMA_ENGINE)
     reasons = (engine_texts.unusable_devices(topology, topology.by_id[seat.node_id], seat, needs) for seat in seats)
     return next((refused(why) for why in reasons if why), None)
+
+
+def _why_no_encoder(
+    placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int
+) -> tuple[str, str] | None:
+    """The constraint that keeps the vision encoder out of an otherwise valid placement, and its explanation."""
+    nodes = [topology.by_id[node_id] for node_id in placement.node_ids]
+    if why := vision.why_impossible(topology, card, nodes, nodes[:1], placement.engines):
+        return "build", why
+    if why := _illegal_cut(with_vision(card, wanted=True), placement):
+        return "cut", why
+    tried = replace(placement, vision=True, mtp=False, snapshots=0)
+    memory = memory_in_turn(card, tried, nodes, chunk_tokens)
+    has_room = not any(seat.shortfall_bytes for seat in memory)
+    return None if has_room else ("memory", preview_texts.seats_too_large(topology, memory))
 
 
 def _illegal_cut(card: ModelCard, placement: Placement) -> str:
@@ -227,7 +254,10 @@ def predict_placement(
     if links:
         links.append((stages[-1].nodes[0], stages[0].nodes[0]))
     hops = [HopAt(source, target, link_rates(topology, source, target)) for source, target in links]
-    return predict(stages, hops, workload, prefill_chunk_tokens)
+    speed = stages[0].runs[-1].speed if stages[0].runs else stages[0].rates[0].layers
+    return predict(
+        stages, hops, workload, prefill_chunk_tokens, vision.image_seconds(card, speed) if placement.vision else 0.0
+    )
 
 
 def context_too_long(card: ModelCard, context_tokens: int) -> str | None:

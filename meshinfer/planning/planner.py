@@ -18,6 +18,7 @@ use of memory. Further rules:
 - With `kv_cache="auto"`, the KV cache has 8 bits only if there is no plan with the default format.
 - Stages leave room for snapshots, unless the model then does not fit, or J falls by more than `cost.HYSTERESIS` without them.
 - The last stage leaves room for the model's MTP head under the same conditions, if that takes no further node.
+- The same holds for the vision encoder on the first stage, unless the workload has images (`vision`).
 - MLX runs every seat, unless J falls by more than `cost.HYSTERESIS` with llama.cpp (`engine_choice`, `seat_choice`).
 - Experts stay on the disk only if the operator allows it and the model does not fit otherwise.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
@@ -40,14 +41,14 @@ from math import fsum
 from operator import attrgetter
 from typing import get_args
 
-from meshinfer.planning import engine_texts, preview_texts
+from meshinfer.planning import engine_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
 from meshinfer.planning.engine_choice import best_engines, with_advice, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, Engines, combinations, engines_of, engines_on, on_engines
 from meshinfer.planning.groups import groups
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory, with_usable
-from meshinfer.planning.model_card import ModelCard, draft_of
+from meshinfer.planning.model_card import ModelCard, draft_of, with_vision
 from meshinfer.planning.mtp import is_head_worth_it
 from meshinfer.planning.pipelines import MAX_PLANS, best_together, fewest_nodes_first, quickest_pipelines
 from meshinfer.planning.placement_check import (
@@ -134,7 +135,7 @@ def plan(
         variants = (replace(constraints, activations=encoding) for encoding in get_args(ActivationEncoding))
         return _best_encoding([plan_with(topology, card, workload, each) for each in variants])
     topology = _limited(topology, constraints)
-    search = partial(_with_best_engines, topology, card, workload, may_fetch, prefill_chunk_tokens, running)
+    search = partial(_with_encoder_if_worth_it, topology, card, workload, may_fetch, prefill_chunk_tokens, running)
     in_memory = search(replace(constraints, disk_experts=constraints.disk_experts and "last"))
     if in_memory.plans or LLAMA_ENGINE not in engines_of(card) or not any(layer.experts for layer in card.layers):
         return in_memory
@@ -142,6 +143,40 @@ def plan(
         return on_disk
     allowed = _allowed(topology, constraints)
     return with_disk_advice(in_memory, topology, allowed, card, workload, constraints, prefill_chunk_tokens)
+
+
+def _with_encoder_if_worth_it(
+    topology: Topology,
+    card: ModelCard,
+    workload: Workload,
+    may_fetch: bool,
+    prefill_chunk_tokens: int,
+    running: Placement | None,
+    constraints: Constraints,
+) -> Preview:
+    """`plan` for one KV format and one encoding of activations."""
+
+    def search(*, with_encoder: bool) -> Preview:
+        placed = with_vision(card, wanted=with_encoder)
+        kept = running if running and (running.vision or not workload.images) else None
+        return _with_best_engines(topology, placed, workload, may_fetch, prefill_chunk_tokens, kept, constraints)
+
+    if card.vision is None and not workload.images:
+        return search(with_encoder=False)
+    allowed = _allowed(topology, constraints)
+    current = [node for node in allowed if node.reads_images] or allowed
+    if why := vision.why_impossible(
+        topology, card, current, current, (constraints.engine,) if constraints.engine else ()
+    ):
+        refusal = preview_texts.refusal("build", why)
+        return Preview((), (refusal,)) if workload.images else vision.for_text_only(search(with_encoder=False), why)
+    seeing = search(with_encoder=True)
+    if workload.images or (running and running.vision and seeing.plans):
+        return seeing
+    text_only = search(with_encoder=False)
+    if seeing.plans and (not text_only.plans or vision.is_worth_it(seeing.plans[0], text_only.plans[0], workload)):
+        return seeing
+    return vision.for_text_only(text_only, vision.PLACED_ON_DEMAND if seeing.plans else vision.NO_ROOM)
 
 
 def _with_best_engines(
@@ -153,8 +188,7 @@ def _with_best_engines(
     running: Placement | None,
     constraints: Constraints,
 ) -> Preview:
-    """`plan` for one KV format and one encoding of activations."""
-    if not (tried := combinations(card, topology.nodes, constraints.engine)):
+    if not (tried := combinations(card, topology.nodes, card.vision.engine if card.vision else constraints.engine)):
         return Preview((), (preview_texts.refusal("engine", engine_texts.no_engine(card, constraints.engine)),))
     if tried != [MLX_ALONE] and (
         why := engine_texts.beyond_llama(card, workload.concurrency, constraints.strategy, constraints.channel)
@@ -308,10 +342,12 @@ def _eligible(
 
     allowed = _allowed(topology, constraints)
     able = [node for node in allowed if engines_on(node, card, engines)]
-    staying = [node for node in able if not node.takes_nothing]
+    outdated = [node for node in able if card.vision and not node.reads_images]
+    staying = [node for node in able if not node.takes_nothing and (node.reads_images or not card.vision)]
     without = [node for node in staying if not may_fetch and not holds(node, card)]
     if len(able) < len(allowed):
         refusals += unable_nodes(topology, card, engines, allowed)
+    leave_out(outdated, "build", partial(vision.are_outdated, topology))
     leave_out(without, "model", partial(preview_texts.without_files, topology, card))
     leave_out([node for node in able if node.takes_nothing], "nodes", partial(preview_texts.are_leaving, topology))
 

@@ -119,11 +119,12 @@ def fits_in_order(
     """Whether `nodes` hold the model if each is filled completely before the next. Another order may fit if this does
     not. Of `constraints`, only the engine and experts on the disk count.
     """
+    card = replace(card, mtp=None, vision=None)  # a placement can do without them
 
     @cache
     def needs(arithmetic: Arithmetic, stored: KvFormat) -> RangeNeeds:
         return RangeNeeds.of(
-            with_kv_format(replace(card, mtp=None), stored),
+            with_kv_format(card, stored),
             context_tokens,
             concurrency,
             arithmetic,

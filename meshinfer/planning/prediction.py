@@ -16,6 +16,7 @@ from meshinfer.base.wire_ids import WireNodeId
 from meshinfer.planning import cost
 from meshinfer.planning.cost import ModelWork, Rate, Seconds, SpeedSummary, StageSpeed, Tokens
 from meshinfer.planning.measured import LinkRates, NodeRates
+from meshinfer.planning.vision import images_per_objective
 from meshinfer.planning.workload import Objective, Workload
 from meshinfer.topology.speed import NodeSpeed
 
@@ -69,6 +70,8 @@ class Prediction(SpeedSummary):
     stages: Annotated[tuple[StageTerms, ...], sized(1, 256)]
     hops: Annotated[tuple[HopTerms, ...], sized(0, 256)]
     """From each stage to the next, then from the last to the first. Empty for one stage."""
+    image_seconds: Seconds = 0.0
+    """Time of the vision encoder for a typical image. 0: the placement has none."""
 
     @property
     def tokens_per_second_alone(self) -> float:
@@ -123,7 +126,9 @@ class HopAt:
     rates: LinkRates
 
 
-def predict(stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload, chunk_tokens: int) -> Prediction:
+def predict(
+    stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload, chunk_tokens: int, image_seconds: float = 0.0
+) -> Prediction:
     """Predict the times of `stages` in pipeline order. `hops` connect each to the next, and the last to the first."""
     prompt, output = workload.typical
     times = cost.predict(
@@ -136,9 +141,11 @@ def predict(stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload
         chunk_tokens=chunk_tokens,
     )
     chunk_hops = [*times.chunk_hop_seconds, 0.0] if hops else []
+    text_seconds = times.all_requests_seconds if workload.objective == "throughput" else times.request_seconds
     return Prediction(
         objective=workload.objective,
-        objective_seconds=times.all_requests_seconds if workload.objective == "throughput" else times.request_seconds,
+        objective_seconds=text_seconds + images_per_objective(workload) * image_seconds,
+        image_seconds=image_seconds,
         prompt_tokens=prompt,
         **{field.name: getattr(times, field.name) for field in fields(SpeedSummary)},
         stages=tuple(

@@ -103,7 +103,13 @@ def reasons(
     verdicts = (why if each is choice else _why_not(topology, choice, each) for each in plans)
     return [
         _clip(
-            verdict + _encoding(each) + _mtp(topology, each) + _unencrypted(each) + _fetching(topology, card, each), 512
+            verdict
+            + _encoding(each)
+            + _mtp(topology, each)
+            + _vision(topology, each)
+            + _unencrypted(each)
+            + _fetching(topology, card, each),
+            512,
         )
         for verdict, each in zip(verdicts, plans, strict=True)
     ]
@@ -112,6 +118,13 @@ def reasons(
 def _mtp(topology: Topology, plan: Plan) -> str:
     node = topology.called(plan.placement.leads[-1].node_id)
     return f"; an MTP head on {node} proposes draft tokens" if plan.placement.mtp else ""
+
+
+def _vision(topology: Topology, plan: Plan) -> str:
+    if not (plan.placement.vision and plan.prediction):
+        return ""
+    node = topology.called(plan.placement.seats[0].node_id)
+    return f"; the vision encoder on {node} takes {format_seconds(plan.prediction.image_seconds)} for a screenshot"
 
 
 def only_a_head(card: ModelCard) -> str:

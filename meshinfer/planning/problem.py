@@ -26,6 +26,7 @@ from meshinfer.planning.rows import IMPOSSIBLE
 from meshinfer.planning.seat_choice import NodeEngines
 from meshinfer.planning.stage_hosts import NodeTraits, StageHost, StageHosts, rank_order, slowest_between
 from meshinfer.planning.stored_layers import has_some, holds
+from meshinfer.planning.vision import can_encode
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
@@ -41,7 +42,7 @@ class Problem:
 
     Args:
         topology: all live nodes.
-        card: the model.
+        card: the model, without its vision encoder unless that is to be placed.
         workload: the memory to reserve and the requests to optimise for.
         constraints: those that leave out nodes are not used here.
         nodes: the nodes that may take part, sorted by id.
@@ -129,6 +130,7 @@ class Problem:
                 fetch_bytes_per_second=0.0 if has_some(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
                 layers=self._layers.get(node.node_id, 0),
                 kv_format=node.kv_format_for(self.kv_format),
+                may_be_first=can_encode(node, self.card),
             )
         return self._traits[index]
 
@@ -276,6 +278,7 @@ class Problem:
             kv_cache=self._kv_cache,
             forced_engine=self.constraints.engine,
             allows_disk_experts=bool(self.constraints.disk_experts),
+            vision=self.card.vision is not None,
         )
 
 

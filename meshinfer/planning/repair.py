@@ -18,7 +18,7 @@ are loaded, and any other placement would load more. A lost seat goes to the fir
 4. a node without them, again the backup first;
 5. its neighbours, with new cuts.
 
-Every candidate passes the planner's checks of memory and cut points. The KV format stays. A lost seat keeps its engine if that
+Every candidate passes the planner's checks of memory and cut points. Nodes that keep the vision encoder come first. The KV format stays. A lost seat keeps its engine if that
 makes the backup's blocks usable, or a user forced it. Otherwise it gets the engine that suits its new node.
 """
 
@@ -30,9 +30,9 @@ from itertools import islice, pairwise, product
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.cut_points import boundaries
-from meshinfer.planning.engines import cut_points, engines_on, on_engines
+from meshinfer.planning.engines import cut_points, engines_on, offers, on_engines
 from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, beside, seat_memory, with_room_for
-from meshinfer.planning.model_card import ModelCard, draft_of
+from meshinfer.planning.model_card import ModelCard, draft_of, with_vision
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.problem import Problem
@@ -104,7 +104,15 @@ def repairs(
             doubled = any(used.count(node) > 1 and node not in move.backups for move, node in moved)
             fetches = sum(fetches_needed(node, (move,)) for move, node in targets)
             without_blocks = sum(node not in move.backups for move, node in moved)
-            costs = cold, doubled, fetches, without_blocks, len(moved), verdict.predicted_hop_seconds
+            costs = (
+                not verdict.placement.vision,
+                cold,
+                doubled,
+                fetches,
+                without_blocks,
+                len(moved),
+                verdict.predicted_hop_seconds,
+            )
             found.append(((len(replaced), still_blocked, *costs, nodes), verdict))
     if not found and len(lost) == 1:
         recut = _recut(old, _Move.of(old, min(lost), topology), topology, card, chunk_tokens)
@@ -260,12 +268,15 @@ def _with_engines(
             engine
             for engine in engines_on(node, card)
             if placement.forced_engine in {"", engine}
+            and not (
+                placement.vision and engine != placement.engine_of(seat) and offers(node, placement.engine_of(seat))
+            )
             and (index not in same_engine or engine == placement.engine_of(seat))
             and (card.mixes_engines or all(so_far.engine_of(seats[other]) == engine for other in settled))
             and {seat.start, seat.end} <= {0, card.layer_count, *cut_points(card, (engine,))}
         )
         if engines:
-            derived = on_engines(card, engines)
+            derived = on_engines(with_vision(card, wanted=placement.vision), engines)
             problem = Problem(topology, derived, workload, constraints, [node], chunk_tokens, engines=engines)
             chosen = problem.seat(0, problem.bounds.index(seat.start), problem.bounds.index(seat.end))
             engine = chosen.engine or DEFAULT_ENGINE

@@ -32,6 +32,7 @@ from meshinfer.planning.measured import NodeRates
 from meshinfer.planning.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.objective import ObjectiveTerms, picoseconds
+from meshinfer.planning.vision import image_seconds, images_per_objective
 from meshinfer.planning.work import model_work
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
@@ -61,7 +62,7 @@ class StageHost:
     once: int
     """J of a stage's overhead."""
     first_once: int
-    """Additional J of the first stage, for the embedding."""
+    """Additional J of the first stage, for the embedding and the vision encoder."""
     last_once: int
     """Additional J of the last stage, for LM head and sampling."""
     chunk_once: int
@@ -123,6 +124,7 @@ class NodeTraits:
     kv_format: KvFormat = "f32"
     experts: NodeSpeed | None = None
     """The speed of experts that are not on the device of their layer."""
+    may_be_first: bool = True
 
 
 class StageHosts:
@@ -170,7 +172,9 @@ class StageHosts:
                 ranks,
                 self._snapshots,
             )
-        return NodeCapacity(self._needs[key], traits.overhead_bytes, traits.free_bytes)
+        return NodeCapacity(
+            self._needs[key], traits.overhead_bytes, traits.free_bytes, may_be_first=traits.may_be_first
+        )
 
     def _furthest(self, traits: NodeTraits, ranks: int) -> tuple[int, ...]:
         """`cut_points.furthest` of a node, cached because it is needed for each group that the node could be in."""
@@ -238,6 +242,7 @@ class StageHosts:
             for tokens in (terms.chunk_tokens, terms.batch)
         )
         head = picoseconds(head_seconds(work, stage, terms.batch))
+        images = images_per_objective(self._workload) * image_seconds(self._card, speeds[0])
         if terms.further_steps:
             chunk = (*chunk[:-1], chunk[-1] + terms.at_bottleneck(0, head))  # the last block is in the last stage
         return StageHost(
@@ -246,7 +251,7 @@ class StageHosts:
             run=run,
             chunk=chunk,
             once=overhead * (1 + terms.steps),
-            first_once=embedding_chunk + terms.steps * embedding_step,
+            first_once=embedding_chunk + terms.steps * embedding_step + picoseconds(images),
             last_once=terms.steps * head,
             chunk_once=terms.at_bottleneck(overhead, overhead),
             first_chunk_once=terms.at_bottleneck(embedding_chunk, embedding_step),

@@ -46,7 +46,7 @@ def placement_from_json(value: Any) -> Placement:
             offload = _known(seat, f"placement.seats.{index}", _SEAT_KEYS).get("offload", {})
             _known(offload, f"placement.seats.{index}.offload", _OFFLOAD_KEYS)
     try:
-        placement = msgspec.convert({"mtp": True} | fields, Placement, strict=True)
+        placement = msgspec.convert({"mtp": True, "vision": True} | fields, Placement, strict=True)
     except msgspec.ValidationError as error:
         raise BadParameter("placement", f"not a placement: {error}", do="post the placement of a preview") from error
     with as_parameter("placement"):

@@ -37,6 +37,7 @@ from meshinfer.models.pieces import (
     needed_by_head,
     numbers_in,
     piece_buffer,
+    pieces_in,
 )
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.store import ModelStore
@@ -415,7 +416,13 @@ def pieces_of_share(share: ShareRequest, index: PieceIndex) -> tuple[Piece, ...]
     unused = [piece for piece in index.pieces if piece.use == UNUSED] if share.keeps_unused else []
     card = share.info.card
     head = needed_by_head(index, card.mtp) if card.mtp and share.end == card.layer_count and not share.rank else ()
-    needed = (*index.needed_by(share.start, share.end, card.layer_count, share.rank, share.ranks), *head, *unused)
+    encoder = pieces_in(index, card.vision.spans) if card.vision and not (share.start or share.rank) else ()
+    needed = (
+        *index.needed_by(share.start, share.end, card.layer_count, share.rank, share.ranks),
+        *head,
+        *encoder,
+        *unused,
+    )
     return tuple({piece.number: piece for piece in needed}.values())
 
 

@@ -31,7 +31,7 @@ from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.manifest import has_code, has_gguf
 from meshinfer.models.parts import ModelPart
-from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head
+from meshinfer.models.pieces import Piece, PieceIndex, needed_by_head, pieces_in
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.other_stores import find_model
@@ -39,6 +39,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.replicas import spare_copies
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.pulls import Transfer, Transfers
@@ -78,6 +79,15 @@ async def _with_progress(work: Callable[[ProgressObserver], None], progress: Cal
 
 def _layers(start: int, end: int, layer_count: int, rank: int = 0, ranks: int = 1) -> ChoosePieces:
     return lambda index: index.needed_by(start, end, layer_count, rank, ranks)
+
+
+def _with_encoder(
+    layers: ChoosePieces, card: ModelCard, placement: Placement, start: int, rank: int = 0
+) -> ChoosePieces:
+    """`layers`, after the pieces of the vision encoder if this seat runs it."""
+    if (vision := card.vision) is None or not placement.vision or start or rank:
+        return layers
+    return lambda index: tuple(dict.fromkeys((*pieces_in(index, vision.spans), *layers(index))))
 
 
 class ModelFiles:
@@ -176,7 +186,8 @@ class ModelFiles:
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if self._exchange is None or (held is not None and held.card.digest == digest):
             path = await self.path(model_id, progress)
-            await _with_progress(partial(self._store.verify_pieces, model_id, choose), progress)
+            needed = _with_encoder(choose, held.card, placement, start, rank) if held else choose
+            await _with_progress(partial(self._store.verify_pieces, model_id, needed), progress)
             return path
         info = await self._placed_version(placement)
         if has_code(info):
@@ -186,8 +197,9 @@ class ModelFiles:
                 )
             return await self.path(model_id, progress)
 
+        needed = _with_encoder(choose, info.card, placement, start, rank)
         if stored := await trio.to_thread.run_sync(self._exchange.parts.find, model_id, digest):
-            await _with_progress(lambda watch: stored.drop_damaged(choose(stored.index), watch), progress)
+            await _with_progress(lambda watch: stored.drop_damaged(needed(stored.index), watch), progress)
         try:  # without the lock: a seat must not wait for a pull of the whole model
             part = await self._fetch_pieces(info, lambda index: index.common, for_rank=ranks > 1)
         except NotShared as error:
@@ -197,7 +209,14 @@ class ModelFiles:
             return await self.path(model_id, progress)
         can_load(part.files)
         with self._shown(model_id, start, end, progress) as note:
-            part = await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)
+            try:
+                part = await self._fetch_pieces(info, needed, note, for_rank=ranks > 1)
+            except MeshinferError as error:
+                if needed is choose:
+                    raise
+                # Parts that an earlier release stored have no encoder, and still serve text.
+                part = await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)
+                log.warning("the vision encoder of %s cannot be fetched: %s", model_id, error)
             if rank == 0:
                 await self._fetch_head(info, placement, end, part, for_rank=ranks > 1)
             return part.files
@@ -206,7 +225,8 @@ class ModelFiles:
         """Fetch the files of layers that another node runs, slowly. Raises as `path` does."""
         info = await self._placed_version(placement)
         with self._shown(placement.model_id, start, end) as note:
-            part = await self._fetch_pieces(info, _layers(start, end, placement.layer_count), note, is_spare=True)
+            needed = _with_encoder(_layers(start, end, placement.layer_count), info.card, placement, start)
+            part = await self._fetch_pieces(info, needed, note, is_spare=True)
             await self._fetch_head(info, placement, end, part, is_spare=True)
 
     async def _fetch_head(self, info: ModelInfo, placement: Placement, end: int, part: ModelPart, **how: bool) -> None:

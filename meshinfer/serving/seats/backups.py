@@ -73,7 +73,7 @@ class Backup:
         """Whether a standby of this seat would serve that one. The pool may have another size."""
 
         def loaded(each: Placement, of: Seat) -> tuple[object, ...]:
-            return of, each.model_digest, each.engine_of(of), each.kv_format, each.draft, each.mtp
+            return of, each.model_digest, each.engine_of(of), each.kv_format, each.draft, each.mtp, each.vision
 
         return loaded(self.placement, self.seat) == loaded(placement, seat)
 
