@@ -176,7 +176,8 @@ class SlowPlacements:
         }
         replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
         left_out = (node.mesh.doubtful() | node.mesh.out_of_reach() | unmeasured | replicas) - {*placement.node_ids}
-        workload, constraints = Workload(placement.context_tokens, placement.concurrency), Constraints.like(placement)
+        workload = Workload(placement.context_tokens, placement.concurrency, images=placement.vision)
+        constraints = Constraints.like(placement)
         preview = await self._candidates.preview(topology.without(left_out), card, workload, constraints)
         running = predict_placement(placement, topology, card, workload)
         gains = [
