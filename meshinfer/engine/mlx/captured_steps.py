@@ -25,6 +25,7 @@ import numpy as np
 from meshinfer.engine.mlx.captured_caches import CapturedCaches
 from meshinfer.engine.mlx.cpu.captured_graph import CannotCapture, CapturedGraph, has_captures
 from meshinfer.engine.mlx.stage import Cache, Stage
+from meshinfer.engine.mlx.step_images import StepImages
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +54,10 @@ class CapturedSteps:
         self._is_enabled = False
         self.clear()
 
-    def run(self, batch: int, tokens: mx.array, carried: Sequence[mx.array], cache: Cache) -> Any:
-        """Run a decode step, one token for each row.
+    def run(
+        self, batch: int, tokens: mx.array, carried: Sequence[mx.array], cache: Cache, images: StepImages | None = None
+    ) -> Any:
+        """Run a decode step, one token for each row. `images` must be the same in all steps of a batch.
 
         Returns:
             The evaluated carried arrays, or logits [rows, vocabulary] on the last stage. None: the caller must run the step.
@@ -73,7 +76,8 @@ class CapturedSteps:
                 caches = CapturedCaches(cache)
                 if caches.is_full:
                     return None
-                step = self._steps[batch] = _CapturedStep(self._stage, tokens, carried, caches, self._has_results)
+                step = _CapturedStep(self._stage, tokens, carried, caches, images, self._has_results)
+                self._steps[batch] = step
             except CannotCapture as reason:
                 log.debug("decode steps of %d rows are not captured: %s", rows, reason)
                 self._refused.add(rows)
@@ -93,7 +97,13 @@ class _CapturedStep:
     """Runs a decode step and captures it."""
 
     def __init__(
-        self, stage: Stage, tokens: mx.array, carried: Sequence[mx.array], caches: CapturedCaches, has_results: bool
+        self,
+        stage: Stage,
+        tokens: mx.array,
+        carried: Sequence[mx.array],
+        caches: CapturedCaches,
+        images: StepImages | None,
+        has_results: bool,
     ) -> None:
         self._has_logits = stage.is_last and has_results
         self._caches = caches
@@ -105,7 +115,7 @@ class _CapturedStep:
         def build() -> list[mx.array]:
             # Lazy copies, so that the capture notices a model that decides by their content.
             ids, *activations = (array * 1 for array in given)
-            outputs: Any = stage(ids, activations, caches.stand_ins())
+            outputs: Any = stage(ids, activations, caches.stand_ins(), images=images)
             if has_results:
                 results.extend([outputs[:, -1, :]] if stage.is_last else outputs)
             if any(result.dtype == mx.bfloat16 for result in results):

@@ -27,6 +27,7 @@ from mlx_lm.models.cache import ArraysCache, BatchKVCache, BatchRotatingKVCache
 from meshinfer.engine.mlx.cache_entry import Entry, StepAhead
 from meshinfer.engine.mlx.cache_parts import parts_of
 from meshinfer.engine.mlx.stage import Cache, Stage
+from meshinfer.engine.mlx.step_images import StepImages
 from meshinfer.wire.steps import StepControl
 
 
@@ -44,14 +45,21 @@ class GpuSteps:
         if not is_rank:
             stage.allow_early_submission()
 
-    def submit(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Cache) -> Any:
+    def submit(
+        self,
+        control: StepControl,
+        tokens: mx.array,
+        carried: Sequence[mx.array],
+        cache: Cache,
+        images: StepImages | None,
+    ) -> Any:
         """Submit a step. Returns its results as `Stepper.run` does; if there are none, only when the step has finished."""
         stage = self._stage
         may_be_followed = control.samples and stage.is_first and stage.is_last and not self._is_rank
         if may_be_followed:  # those that no layer reads would stay lazy; otherwise this computes nothing
             mx.eval(_keys_and_values(cache))
         with without_needless_masks(cache, min(position for _, position, _ in control.rows)):
-            outputs: Any = stage(tokens, carried, cache, submits_early=control.samples)
+            outputs: Any = stage(tokens, carried, cache, submits_early=control.samples, images=images)
         if not self._has_results or (stage.is_last and not control.samples):
             mx.eval(stage.state_arrays(cache))
             return None
@@ -62,11 +70,11 @@ class GpuSteps:
         mx.async_eval(outputs, self._other_state(cache) if may_be_followed else stage.state_arrays(cache))
         return outputs
 
-    def submit_ahead(self, control: StepControl, tokens: mx.array, entry: Entry) -> None:
+    def submit_ahead(self, control: StepControl, tokens: mx.array, entry: Entry, images: StepImages | None) -> None:
         """Submit the decode step that follows `control` on `entry`. `tokens` [rows] may still be computed."""
         before, cache = entry.checkpoint(), entry.full()
         with without_needless_masks(cache, min(position for _, position, _ in control.rows) + 1):
-            outputs: Any = self._stage(tokens[:, None], (), cache)
+            outputs: Any = self._stage(tokens[:, None], (), cache, images=images)
         logits = outputs[:, -1, :]
         mx.async_eval(logits, self._other_state(cache))
         entry.ahead = StepAhead(before, tokens, logits, list(range(entry.rows)))

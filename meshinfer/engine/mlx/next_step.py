@@ -23,6 +23,7 @@ import mlx.core as mx
 
 from meshinfer.engine.mlx.buffers import byte_count, from_bytes, to_bytes
 from meshinfer.engine.mlx.stage import Cache, Stage
+from meshinfer.engine.mlx.step_images import StepImages
 from meshinfer.engine.mlx.structure import KNOWN_CACHES
 from meshinfer.wire.frames import TensorSpec
 
@@ -33,14 +34,14 @@ class NextStep:
     Until `fill` or `undo` is called, nothing else may use the caches.
     """
 
-    def __init__(self, stage: Stage, cache: Cache, rows: int) -> None:
+    def __init__(self, stage: Stage, cache: Cache, rows: int, images: StepImages | None = None) -> None:
         self._saved = _contents(cache)
         specs = (TensorSpec("int32", (rows, 1)), *stage.carried_shapes(rows, 1))
         self._given = [from_bytes(spec, bytes(byte_count(spec))) for spec in specs]
         mx.eval(self._given)
         # A product is a copy with the same bits; most other operations would share the memory.
         self._read = [array * 1 for array in self._given]
-        outputs: Any = stage(self._read[0], self._read[1:], cache)
+        outputs: Any = stage(self._read[0], self._read[1:], cache, images=images)
         self.outputs = outputs[:, -1, :] if stage.is_last else outputs
         """Lazy: the carried arrays, or logits [rows, vocabulary] on the last stage."""
         self.state = stage.state_arrays(cache)

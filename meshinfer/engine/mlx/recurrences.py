@@ -12,8 +12,8 @@ Only the new states are evaluated. So a rollback computes the convolutions and t
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import contextmanager
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,10 +22,7 @@ from mlx import nn
 from mlx.utils import tree_map
 from mlx_lm.models.cache import ArraysCache, CacheList, KVCache, RotatingKVCache, make_prompt_cache
 
-from meshinfer.engine.mlx.structure import KNOWN_CACHES, layers_of
-
-_Hook = Callable[..., Any]
-"""Takes the place of a module's `__call__`. It gets the original one before the module and its arguments."""
+from meshinfer.engine.mlx.structure import KNOWN_CACHES, CallHooks, Hook, layers_of
 
 _PROBED_TOKENS = 3
 _KNOWN_KINDS = frozenset({KVCache, RotatingKVCache, ArraysCache})
@@ -48,10 +45,7 @@ class Recurrences:
     def __init__(self, mixers: Sequence[nn.Module]) -> None:
         self._mixers = mixers
         self._linear = [one for mixer in mixers for one in mixer.modules() if type(one).__name__.endswith("Linear")]
-        self._hooks: dict[int, _Hook] = {}
-        """By the id of the module."""
-        self._classes: dict[type[nn.Module], type[nn.Module]] = {}
-        """For each class of these modules, a subclass that calls their hooks."""
+        self._hooks = CallHooks()
 
     @staticmethod
     def probe(model: nn.Module) -> Recurrences | None:
@@ -81,7 +75,7 @@ class Recurrences:
         before = {id(state): (state, _held(state.cache)) for state in _states(cache)}
         inside: list[_MixerCall] = []
 
-        def mix(call: _Hook, mixer: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        def mix(call: Hook, mixer: nn.Module, *args: Any, **kwargs: Any) -> Any:
             given = [one for one in (*args, *kwargs.values()) if isinstance(one, KNOWN_CACHES)]
             if {type(one) for one in given} != {ArraysCache}:
                 return call(mixer, *args, **kwargs)
@@ -90,7 +84,7 @@ class Recurrences:
             calls.append(inside.pop())
             return outputs
 
-        def project(call: _Hook, linear: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        def project(call: Hook, linear: nn.Module, *args: Any, **kwargs: Any) -> Any:
             output = call(linear, *args, **kwargs)
             if inside:
                 inside[-1].projections.setdefault(id(linear), []).append(_held(output))
@@ -99,33 +93,10 @@ class Recurrences:
         with self.hooked(project, mix):
             yield RecordedStep(self, tokens, list(before.values()), calls)
 
-    @contextmanager
-    def hooked(self, linear: _Hook, mixer: _Hook | None = None) -> Generator[None]:
-        """A context in which the modules call these hooks. Other steps do not pay for them."""
-        hooks = {id(one): (one, linear) for one in self._linear}
-        if mixer is not None:
-            hooks |= {id(one): (one, mixer) for one in self._mixers}
-        originals = [(module, type(module)) for module, _ in hooks.values()]
-        self._hooks.update({key: hook for key, (_, hook) in hooks.items()})
-        for module, original in originals:
-            object.__setattr__(module, "__class__", self._hooked_class(original))
-        try:
-            yield
-        finally:
-            self._hooks.clear()
-            for module, original in originals:
-                object.__setattr__(module, "__class__", original)
-
-    def _hooked_class(self, original: type[nn.Module]) -> type[nn.Module]:
-        if original not in self._classes:
-            hooks = self._hooks  # not `self`: only a garbage collection frees a class, and it would keep the weights
-
-            def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-                return hooks[id(module)](original.__call__, module, *args, **kwargs)
-
-            members = {"__call__": call, "__module__": original.__module__}
-            self._classes[original] = type(original.__name__, (original,), members)
-        return self._classes[original]
+    def hooked(self, linear: Hook, mixer: Hook | None = None) -> AbstractContextManager[None]:
+        """A context in which the modules call these hooks."""
+        mixers = [(one, mixer) for one in self._mixers] if mixer else []
+        return self._hooks.applied([*((one, linear) for one in self._linear), *mixers])
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +122,7 @@ class RecordedStep:
         def by_token(value: Any) -> bool:
             return isinstance(value, mx.array) and value.shape[:2] == (1, self.tokens)
 
-        def project(call: _Hook, linear: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        def project(call: Hook, linear: nn.Module, *args: Any, **kwargs: Any) -> Any:
             outputs = projections.get(id(linear), [])
             return outputs[0][:, :kept] if len(outputs) == 1 and by_token(outputs[0]) else call(linear, *args, **kwargs)
 

@@ -23,6 +23,7 @@ with `state_arrays`.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from typing import Any
 
 import mlx.core as mx
@@ -34,6 +35,7 @@ from mlx_lm.models.cache import make_prompt_cache
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.mlx.kv_format import using_format
 from meshinfer.engine.mlx.recurrences import Recurrences
+from meshinfer.engine.mlx.step_images import ImageHooks, StepImages
 from meshinfer.engine.mlx.structure import (
     KNOWN_CACHES,
     NotSplittable,
@@ -90,6 +92,7 @@ class Stage:
                 self._classes.append((layer, override_call(layer, self._pass_through(index))))
             elif (index == start and not self.is_first) or (index == end - 1 and not self.is_last):
                 self._classes.append((layer, override_call(layer, self._boundary(index, type(layer).__call__))))
+        self._images = ImageHooks(model, start, end)
         self._attributes = _speed_up_lookups(model)
 
     def release(self) -> None:
@@ -149,16 +152,23 @@ class Stage:
     # --- one step ---------------------------------------------------------------------------------
 
     def __call__(
-        self, tokens: mx.array, carried: Sequence[mx.array] | None, cache: Cache, *, submits_early: bool = False
+        self,
+        tokens: mx.array,
+        carried: Sequence[mx.array] | None,
+        cache: Cache,
+        *,
+        submits_early: bool = False,
+        images: StepImages | None = None,
     ) -> mx.array | tuple[mx.array, ...]:
         """Run one step over `tokens` [batch, length] (int32), lazily.
 
         Args:
-            tokens: token ids. The caller has checked that they are in the vocabulary; MLX does not.
+            tokens: token ids. The caller has checked that they are in the vocabulary, or in runs of `images`; MLX does not.
             carried: the outputs of the previous stage; None or empty on the first stage.
             cache: from `make_cache`, or batched from such caches.
             submits_early: the device starts on the first layers while the graph of the others is built. This needs
                 `allow_early_submission`.
+            images: those of the step's sessions.
 
         Returns:
             Logits [batch, length, vocabulary] on the last stage, else the carried arrays.
@@ -176,8 +186,8 @@ class Stage:
         step = self._step
         step.submits_early, step.cache = submits_early, cache
         try:
-            with using_format(self.kv_format):
-                logits = self.model(tokens, cache=cache)
+            with using_format(self.kv_format), self._images.applied(images, cache) if images else nullcontext():
+                logits = self.model(self._images.token_ids(tokens, images) if images else tokens, cache=cache)
         finally:
             self._step = _Step()
         return logits if self.is_last else step.outgoing

@@ -52,6 +52,7 @@ from meshinfer.engine.mlx.next_step import NextStep
 from meshinfer.engine.mlx.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import MlxSampler
 from meshinfer.engine.mlx.snapshots import MlxSnapshot, needs_snapshots, take_snapshot
+from meshinfer.engine.mlx.step_images import StepImages
 from meshinfer.engine.mlx.tensor_group import Exchange
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import VlmModel
@@ -291,7 +292,7 @@ class Stepper(PipelineStage):
         if entry.length != position:
             raise ProtocolError(f"session {number} computes from {position}", expected=f"from {entry.length}")
         self._is_in_step = True
-        outputs = self._evaluate(control, tokens, carried, entry.full())
+        outputs = self._evaluate(control, tokens, carried, entry.full(), self._images(control, tokens))
         self._is_in_step = False
         entry.length += count
         self._measure(entry.full())
@@ -308,7 +309,17 @@ class Stepper(PipelineStage):
         if not control.samples:
             entry.rewind()
         logits = entry.take_ahead(tokens)
-        return gpu.submit(control, tokens, carried, entry.full()) if logits is None else logits
+        if logits is not None:
+            return logits
+        return gpu.submit(control, tokens, carried, entry.full(), self._images(control, tokens))
+
+    def _images(self, control: StepControl, tokens: mx.array) -> StepImages | None:
+        images = [self.images_of(number) for number, _, _ in control.rows]
+        features = self.image_features if self.stage.is_first and self.leads else None
+        return StepImages.of_step(images, control.rows, tokens.shape[1], features, self.group)
+
+    def _decode_images(self, sessions: Iterable[int]) -> StepImages | None:
+        return StepImages.of_decode([self.images_of(number) for number in sessions])
 
     def run_ahead(self, control: StepControl, tokens: mx.array) -> bool:
         """Submit the decode step after `control`, which has just run, with the `tokens` [rows] that are being sampled.
@@ -322,7 +333,7 @@ class Stepper(PipelineStage):
         if not entry.can_run_ahead or (entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes)):
             return False
         self._is_in_step = True
-        self._gpu.submit_ahead(control, tokens, entry)
+        self._gpu.submit_ahead(control, tokens, entry, self._decode_images(number for number, _, _ in control.rows))
         self._is_in_step = False
         return True
 
@@ -330,9 +341,10 @@ class Stepper(PipelineStage):
         self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any, prepared: NextStep | None
     ) -> Any:
         """Compute a step: by a captured graph, by one that was built ahead, or by a new one."""
+        images = self._images(control, tokens)
         if not control.samples or tokens.shape[1] > 1:
             self._captured.drop(control.cache)
-        elif (results := self._captured.run(control.cache, tokens, carried, cache)) is not None:
+        elif (results := self._captured.run(control.cache, tokens, carried, cache, images)) is not None:
             return results if self.leads else None
         if prepared:
             if prepared.fill(tokens, carried):
@@ -340,10 +352,12 @@ class Stepper(PipelineStage):
                 return prepared.outputs
             prepared.undo()
             self._builds_ahead = False
-        return self._evaluate(control, tokens, carried, cache)
+        return self._evaluate(control, tokens, carried, cache, images)
 
-    def _evaluate(self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any) -> Any:
-        outputs: Any = self.stage(tokens, carried, cache)
+    def _evaluate(
+        self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any, images: StepImages | None
+    ) -> Any:
+        outputs: Any = self.stage(tokens, carried, cache, images=images)
         # Logits of a prompt chunk are not needed; leaving them lazy saves the LM head, the largest matrix.
         if not self.leads or (self.stage.is_last and not control.samples):
             outputs = None
@@ -356,7 +370,8 @@ class Stepper(PipelineStage):
         if self._builds_ahead and self._decodes and not self._next:
             number, sessions = next(iter(self._decodes.items()))
             if not self._captured.can_capture(len(sessions)):
-                self._next = NextStep(self.stage, self.caches.cache_for(number, sessions, 1), len(sessions))
+                cache = self.caches.cache_for(number, sessions, 1)
+                self._next = NextStep(self.stage, cache, len(sessions), self._decode_images(sessions))
 
     def _take_next(self, control: StepControl | None = None) -> NextStep | None:
         """The prepared step if it is the one of `control`. Else restore the caches."""

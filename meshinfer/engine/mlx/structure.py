@@ -17,7 +17,8 @@ between two layers. A model that uses its layers in another way (twice, say) is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -180,6 +181,46 @@ OVERRIDDEN = "_meshinfer_overridden"
 
 def is_overridden(layer: nn.Module) -> bool:
     return hasattr(type(layer), OVERRIDDEN)
+
+
+Hook = Callable[..., Any]
+"""Takes the place of a module's `__call__`. It gets the original one before the module and its arguments."""
+
+
+class CallHooks:
+    """Hooks the calls of modules for single steps. Other steps do not pay for them."""
+
+    def __init__(self) -> None:
+        self._hooks: dict[int, Hook] = {}
+        """By the id of the module."""
+        self._classes: dict[type[nn.Module], type[nn.Module]] = {}
+        """For each class of these modules, a subclass that calls their hooks."""
+
+    @contextmanager
+    def applied(self, hooks: Iterable[tuple[nn.Module, Hook]]) -> Generator[None]:
+        """A context in which each module calls the last hook that is given for it."""
+        by_id = {id(module): (module, hook) for module, hook in hooks}
+        originals = [(module, type(module)) for module, _ in by_id.values()]
+        self._hooks.update({key: hook for key, (_, hook) in by_id.items()})
+        for module, original in originals:
+            object.__setattr__(module, "__class__", self._hooked_class(original))
+        try:
+            yield
+        finally:
+            self._hooks.clear()
+            for module, original in originals:
+                object.__setattr__(module, "__class__", original)
+
+    def _hooked_class(self, original: type[nn.Module]) -> type[nn.Module]:
+        if original not in self._classes:
+            hooks = self._hooks  # not `self`: only a garbage collection frees a class, and it would keep the weights
+
+            def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+                return hooks[id(module)](original.__call__, module, *args, **kwargs)
+
+            members = {"__call__": call, "__module__": original.__module__}
+            self._classes[original] = type(original.__name__, (original,), members)
+        return self._classes[original]
 
 
 # --- recording ------------------------------------------------------------------------------------
