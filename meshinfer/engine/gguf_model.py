@@ -14,13 +14,15 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama import describe as llama
+from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.formats.extras import LLAMA
-from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_stored_weights
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_architectures import llama_refusal
 from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config, mlx_refusal
+from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
 from meshinfer.planning.model_card import EngineCard, ModelCard
 from meshinfer.text.gguf.files import NEEDS_LLAMA, write_text_files
@@ -56,6 +58,8 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
     header = read_model_header(stored_gguf(directory), vocabulary=False)
     config = read_json(directory / CONFIG)
     has_adapter = ADAPTER in config
+    if not digest and (directory / PROJECTOR).exists():  # the KV cache of an image depends on it
+        digest = digest_of(directory, (path for path in named_files(directory) if is_stored_weights(path.name)))
     if BLOCKS not in config or mlx_refusal(header):  # the version that derived the config may have judged otherwise
         if has_adapter:
             raise BadInput(
@@ -69,7 +73,7 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
         return card, dict(uses)
     other, its_uses = llama.describe(directory, model_id, card.digest)
     both = {key: _joined(uses.get(key, TensorUse(UNUSED)), use) for key, use in its_uses.items()}
-    return replace(card, engines=(*card.engines, *other.engines)), both
+    return replace(card, engines=(*card.engines, *other.engines), vision=other.vision), both
 
 
 def _joined(of_mlx: TensorUse, of_llama: TensorUse) -> TensorUse:

@@ -18,6 +18,7 @@ from meshinfer.base.errors import CorruptModel, ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
 from meshinfer.models.formats.filenames import (
     CONFIG,
+    PROJECTOR,
     TOKENIZER,
     is_gguf_weights,
     is_model_file,
@@ -139,6 +140,10 @@ def has_code(info: ModelInfo) -> bool:
 def has_gguf(info: ModelInfo) -> bool:
     """Whether the model's weights are GGUF files. Earlier releases stored these converted."""
     return any(is_gguf_weights(file.name) for file in info.files)
+
+
+def has_projector(info: ModelInfo) -> bool:
+    return any(file.name == PROJECTOR for file in info.files)
 
 
 def text_files(info: ModelInfo) -> tuple[ModelFile, ...]:

@@ -26,9 +26,9 @@ from meshinfer.models.catalogue import SMOLLM2_ID, name_for_mlx
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import has_adapter
-from meshinfer.models.formats.filenames import is_gguf_weights
+from meshinfer.models.formats.filenames import PROJECTOR, is_gguf_weights
 from meshinfer.models.formats.own_code import code_files, is_trusted
-from meshinfer.models.manifest import Manifest, Provenance, files_digest, has_gguf
+from meshinfer.models.manifest import Manifest, Provenance, files_digest, has_gguf, has_projector
 from meshinfer.models.progress import Progress, ProgressObserver, Stopped, noted, remember_rate
 from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
@@ -168,7 +168,13 @@ class _Pull:
             info = self._store(source, staging, held.info if held and is_repair else None)
         if base and not self.bases:
             self.notify(f"{model_id} is not an adapter alone, so --base has no effect.")
-        if held and held.info.files != info.files and not is_repair:
+        if (
+            held
+            and {file.name for file in {*info.files} ^ {*held.info.files}} == {PROJECTOR}
+            and has_projector(info) > has_projector(held.info)
+        ):
+            self.notify(f"{model_id} now has its image projector.")
+        elif held and held.info.files != info.files and not is_repair:
             self.notify(f"The source of {model_id} has changed; the new version replaces the stored one.")
         elif held and not is_intact:
             self.notify(f"{model_id} was damaged and is repaired.")

@@ -83,6 +83,18 @@ def vocabulary_size(header: GgufHeader) -> int:
     return header.get("vocab_size_unpadded") or header.shapes[EMBEDDING][0]
 
 
+def input_width(header: GgufHeader) -> int:
+    """The floats of an image's token. With DeepStack, several layers each take a part."""
+    further = {each for each in header.get("deepstack_mapping", ()) if each >= 0}
+    return header.get("embedding_length") * (1 + (len(further) or header.get("n_deepstack_layers", 0)))
+
+
+def feature_layers(header: GgufHeader) -> int:
+    """The number of layers, from the first on, that take an image's features."""
+    mapped = (layer + 1 for layer, part in enumerate(header.get("deepstack_mapping", ())) if part >= 0)
+    return max(1, header.get("n_deepstack_layers", 0), *mapped)
+
+
 def tensor_use(header: GgufHeader, name: str) -> int:
     """The layer that needs a tensor, or one of the other uses in `models.pieces`."""
     if match := LAYER_TENSOR.fullmatch(name):

@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, replace
 from itertools import combinations
-from math import prod
+from math import isqrt, prod
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel
@@ -26,11 +26,22 @@ from meshinfer.engine.llama.layer_shapes import (
 from meshinfer.engine.llama.slices import LayerRole, stage_layers
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.extras import LLAMA
+from meshinfer.models.formats.filenames import PROJECTOR
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, kind_of, read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_architectures import VERDICTS, llama_refusal
-from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, TensorUse
-from meshinfer.planning.model_card import CARD_REVISION, EngineCard, LayerCard, ModelCard, TensorBytes
+from meshinfer.models.formats.projector import Projector
+from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, UNUSED, TensorUse
+from meshinfer.planning.model_card import (
+    CARD_REVISION,
+    TYPICAL_IMAGE_SIZE,
+    EngineCard,
+    LayerCard,
+    ModelCard,
+    TensorBytes,
+    VisionCard,
+)
 from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.wire.images import MAX_IMAGE_PIXELS
 
 _FLOAT_KINDS = {"f32": "float32", "f16": "float16", "bf16": "bfloat16"}
 _EXPERTS = re.compile(r"blk\.\d+\.ffn_\w+_exps\.")
@@ -41,6 +52,10 @@ _SCAN_FLOPS = 6
 """Per token and element of a state: a product and a sum for decay, input and output."""
 _MAX_LAYERS = 512
 """llama.cpp's limit."""
+_PIXEL_BYTES = 40
+"""Per pixel of the largest image: Pillow's, ours and mtmd's copies in 8 bits, and two in float32."""
+_VOCABULARY_BYTES = 300
+"""Per token, for the tokenizer with which mtmd finds its markers."""
 _NOT_SHOWN = {
     "differs": "a test shows that llama.cpp computes other results when it splits the architecture {}",
     "untested": "no test has shown that llama.cpp splits the architecture {} correctly",
@@ -70,7 +85,36 @@ def describe(
     header = check_runs(directory, model_id)
     card = card_of(header, model_id, digest or digest_of(directory, stored_gguf(directory)))
     uses = {(each.file.name, name): TensorUse(cuts.tensor_use(header, name)) for name, each in header.tensors.items()}
+    if projector := Projector.stored_in(directory):
+        uses |= {(PROJECTOR, name): TensorUse(UNUSED) for name in projector.header.tensors}  # see `VisionCard.spans`
+        card = replace(card, vision=None if projector.refusal(header) else _vision_card(header, projector))
     return card, uses
+
+
+def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
+    tensors, side = projector.header.tensors.values(), isqrt(MAX_IMAGE_PIXELS)
+    hidden, inner = projector.number("embedding_length"), projector.number("feed_forward_length")
+    in_layers = sum(prod(each.shape) for each in tensors if each.name.startswith("v.blk."))
+    after = sum(prod(each.shape) for each in tensors if each.name.startswith(("mm.", "v.deepstack.")))
+    passes, tokens = projector.passes(*TYPICAL_IMAGE_SIZE)
+    patches = tokens * projector.merge**2
+    attention = 4 * projector.number("block_count") * hidden * patches**2
+    most_passes, most_tokens = projector.passes(side, side)
+    most_patches = most_tokens * projector.merge**2
+    mask = 6 * most_patches**2 if projector.number("n_wa_pattern") or projector.number("window_size") else 0
+    # The stage keeps the features of two images. Those of the latest pass are also in mtmd's buffers.
+    features = 4 * cuts.input_width(header) * most_tokens * (2 * most_passes + 2)
+    fixed = _PIXEL_BYTES * MAX_IMAGE_PIXELS + _VOCABULARY_BYTES * cuts.vocabulary_size(header)
+    return VisionCard(
+        engine=LLAMA_ENGINE,
+        weights=_bytes(tensors),
+        working_bytes=fixed + 4 * most_patches * (6 * hidden + 2 * inner) + mask + features,
+        image_flops=passes * (2 * (in_layers * patches + after * tokens) + attention),
+        image_tokens=passes * tokens,
+        spans=((PROJECTOR, min(each.offset for each in tensors), max(each.end for each in tensors)),),
+        extra=LLAMA,
+        first_layers=cuts.feature_layers(header),
+    )
 
 
 def engine_card(header: GgufHeader) -> EngineCard:

@@ -19,6 +19,8 @@ CONFIG = "config.json"
 TOKENIZER = "tokenizer.json"
 GGUF_VOCABULARY = "tokenizer.gguf"
 """The vocabulary of a GGUF model, without tensors (`text.gguf.files`)."""
+PROJECTOR = "mmproj.gguf"
+"""The vision encoder of a GGUF model (`models.formats.projector`)."""
 WEIGHTS_INDEX = "model.safetensors.index.json"
 MANIFEST = "meshinfer.json"
 
@@ -119,8 +121,8 @@ def is_weights(name: str) -> bool:
 
 
 def is_gguf_weights(name: str) -> bool:
-    """Whether this is the name of a GGUF file in the store (`models.formats.gguf.stored_gguf_names`)."""
-    return _GGUF_WEIGHTS.fullmatch(name) is not None
+    """Whether this is the name of a GGUF file in the store (`models.formats.gguf.stored_gguf_names`), or of a projector."""
+    return name == PROJECTOR or _GGUF_WEIGHTS.fullmatch(name) is not None
 
 
 def is_stored_weights(name: str) -> bool:

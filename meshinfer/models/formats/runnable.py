@@ -19,6 +19,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import check_extra, needed_extra
 from meshinfer.models.formats.filenames import (
     CONFIG,
+    PROJECTOR,
     TEMPLATES,
     TOKENIZER,
     WEIGHTS_PATTERN,
@@ -126,7 +127,9 @@ def named_files(directory: Path) -> list[Path]:
     """The files of a directory that can belong to a model by their names, sorted by name. Code only if it is needed."""
     paths = [*directory.iterdir(), *(directory / TEMPLATES).glob("*.jinja")]
     files = [path for path in paths if is_model_file(stored_name(path)) and path.is_file()]
-    return sorted([*files, *stored_gguf(directory), *code_files(directory)])
+    if gguf := stored_gguf(directory):
+        files += [*gguf, *directory.glob(PROJECTOR)]
+    return sorted([*files, *code_files(directory)])
 
 
 def model_files(directory: Path) -> list[Path]:

@@ -1,4 +1,4 @@
-"""Pulls a model from a GGUF file, or from all files of a split one. The files are stored as they are.
+"""Pulls a model from a GGUF file, or from all files of a split one. The files are stored as they are, with its projector.
 
 Config, tokenizer and chat template are derived from the header, before any weights are copied or downloaded.
 """
@@ -11,23 +11,24 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from meshinfer.base.errors import BadInput, NoRoom
+from meshinfer.base.errors import BadInput, CorruptModel, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.extras import require_extra
-from meshinfer.models.formats.filenames import CONFIG, is_text_file
-from meshinfer.models.formats.gguf import gguf_parts, read_model_header, stored_gguf, stored_gguf_names
+from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_text_file
+from meshinfer.models.formats.gguf import gguf_parts, read_header, read_model_header, stored_gguf, stored_gguf_names
 from meshinfer.models.formats.gguf_mlx import mlx_refusal
+from meshinfer.models.formats.projector import Projector, chosen_projector
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.sources.local_files import blob_digest, state_of, take_file
-from meshinfer.models.sources.quantisations import typed_name
+from meshinfer.models.sources.quantisations import is_model, typed_name
 from meshinfer.models.store import PartialModel
 from meshinfer.system.file_names import is_absolute
-from meshinfer.system.files import move, remove, remove_tree
+from meshinfer.system.files import is_readable, move, remove, remove_tree
 
 _OTHER_FILES_BYTES = 64 * 1024**2
 """An upper bound for the size of the tokenizer and the config."""
@@ -47,7 +48,7 @@ class GgufSource:
         version = self._version()
         if held and not held.provenance.state and held.source.endswith(version):  # all that earlier releases recorded
             return ""
-        return state_of(gguf_parts(self.file))
+        return state_of([*gguf_parts(self.file), *filter(None, [_projector_beside(self.file)])])
 
     def _version(self) -> str:
         if not self.file.is_file():
@@ -58,19 +59,44 @@ class GgufSource:
     def fill(self, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         """Take the file. Raises as `take_gguf`, or BadInput if there is no such file."""
         staging.begin(f"gguf {self.file}{self._version()}")
-        return take_gguf(gguf_parts(self.file), staging, watch)
+        return take_gguf(gguf_parts(self.file), staging, watch, _projector_beside(self.file))
 
 
-def take_gguf(parts: Sequence[Path], staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
+def _projector_beside(file: Path) -> Path | None:
+    try:
+        names = [path.name for path in file.parent.iterdir() if path.is_file() and is_readable(path)]
+    except OSError:
+        return None
+    name = chosen_projector(names, file.name, others=list(filter(is_model, names)))
+    return file.with_name(name) if name else None
+
+
+def take_gguf(
+    parts: Sequence[Path], staging: PartialModel, watch: ProgressObserver, projector: Path | None = None
+) -> dict[str, str]:
     """Put the model in these files into `staging`. Returns the SHA-256 of those that another program has named by it.
 
     Raises as `derive_files`, or NoRoom if the disk has too little space for a copy.
     """
     derive_files(parts, staging, watch)
     names = dict(zip(parts, stored_gguf_names(len(parts)), strict=True))
+    if projector and accepts_projector(parts[0], projector, staging, projector.name if projector.suffix else ""):
+        names[projector] = PROJECTOR
     for part, name in names.items():
         take_file(part, name, staging, watch)
     return {name: digest for part, name in names.items() if (digest := blob_digest(part))}
+
+
+def accepts_projector(model: Path, projector: Path, staging: PartialModel, name: str) -> bool:
+    """Whether the model can use this projector, judged by their headers. If not, a note that calls it `name` says why."""
+    try:
+        refusal = Projector(read_header(projector)).refusal(read_header(model, vocabulary=False))
+    except (CorruptModel, OSError):
+        refusal = "is damaged or incomplete"
+    if refusal:
+        staging.notes.append(f"The model takes no images: {name or 'its projector'} {refusal}.")
+        remove(staging.files / PROJECTOR)
+    return not refusal
 
 
 def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressObserver, *, runs: bool = True) -> None:
@@ -85,7 +111,7 @@ def derive_files(parts: Sequence[Path], staging: PartialModel, watch: ProgressOb
     header = read_model_header(parts, vocabulary=False)  # reports damage without the start of a process
     weights = stored_gguf_names(len(parts))
     for left in staging.files.iterdir():  # of an earlier attempt, perhaps one of a release that converted the file
-        if left.name not in weights:
+        if left.name not in (*weights, PROJECTOR):
             remove_tree(left) if left.is_dir() else remove(left)
     derived = engine_jobs.derive_from_gguf(parts, staging.files, watch)
     if 0 < staging.mesh_memory_bytes < derived.weight_bytes:

@@ -35,6 +35,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.filenames import (
     CONFIG,
     KINDS,
+    PROJECTOR,
     TOKENIZER,
     WEIGHTS_INDEX,
     is_model_file,
@@ -43,10 +44,11 @@ from meshinfer.models.formats.filenames import (
     is_weights,
 )
 from meshinfer.models.formats.own_code import is_code, needs_code
+from meshinfer.models.formats.projector import is_projector
 from meshinfer.models.formats.runnable import check_config, check_model, check_names
 from meshinfer.models.formats.safetensors import read_weight_map
 from meshinfer.models.formats.weight_files import weight_files_by_name
-from meshinfer.models.manifest import Manifest
+from meshinfer.models.manifest import Manifest, has_gguf, has_projector
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
 from meshinfer.models.sources.directory import FindBase, file_names, no_base, note_unused, take_adapter, take_directory
 from meshinfer.models.sources.gguf import take_gguf
@@ -100,7 +102,10 @@ class HubSource:
             return self._cached.name
         names = [file.name for file in self._listed]
         is_held = (split_tag(pulled)[0], pulled_revision) == (repository.name, self._revision)
-        if held and is_held and self._revision != MAIN and not has_adapter(names):
+        may_lack_projector = (
+            held and has_gguf(held.info) and not has_projector(held.info) and any(map(is_projector, names))
+        )
+        if held and is_held and self._revision != MAIN and not has_adapter(names) and not may_lack_projector:
             return held.provenance.state
         files = gguf_files(self._listed, self.repository) or [
             file
@@ -135,8 +140,8 @@ class HubSource:
                 take_directory(adapter.file.parent, base, f"hub {self.repository}@{revision}", staging, watch)
             return {}
         if ggufs := gguf_files(listed, self.repository):
-            self._files = tuple(repository.measure(revision, ggufs, watch))
-            fetch_gguf(repository, revision, self._files, staging, watch)
+            ggufs = repository.measure(revision, ggufs, watch)
+            self._files = tuple(fetch_gguf(repository, revision, ggufs, staging, watch))
             self.transfer = repository.last_transfer
             return {file.stored_name: file.sha256 for file in self._files if file.sha256}
         wanted = prepare(repository, revision, listed, staging, watch)
@@ -216,7 +221,9 @@ class HubSource:
     def _from_cache(self, directory: Path, staging: PartialModel, watch: ProgressObserver) -> dict[str, str]:
         if ggufs := self._gguf_in(directory):
             staging.begin(f"hub {tagged_id(HubRepository(self.repository), ggufs[0].name)}@{directory.name}")
-            return take_gguf([directory / file.name for file in ggufs], staging, watch)
+            paths = {file.stored_name: directory / file.name for file in ggufs}
+            projector = paths.pop(PROJECTOR, None)
+            return take_gguf(list(paths.values()), staging, watch, projector)
         names = file_names(directory)
         base = self.find_base(read_adapter(directory, self.repository).base, None) if is_adapter_alone(names) else None
         # The cache does not record which hub it is from.

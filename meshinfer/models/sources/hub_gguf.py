@@ -12,7 +12,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, NoRoom
 from meshinfer.base.units import MIB
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
-from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.filenames import CONFIG, PROJECTOR
 from meshinfer.models.formats.gguf import (
     MAX_HEADER_BYTES,
     IncompleteHeader,
@@ -20,21 +20,22 @@ from meshinfer.models.formats.gguf import (
     stored_gguf,
     stored_gguf_names,
 )
+from meshinfer.models.formats.projector import chosen_projector
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.models.sources.gguf import derive_files
+from meshinfer.models.sources.gguf import accepts_projector, derive_files
 from meshinfer.models.sources.hub_errors import endpoint
 from meshinfer.models.sources.hub_repository import HubFile, HubRepository
 from meshinfer.models.sources.quantisations import chosen_files, quantisation_of, split_tag, with_tag
 from meshinfer.models.store import PartialModel
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.file_names import is_refused
-from meshinfer.system.files import move, remove_tree, temporary_directory
+from meshinfer.system.files import move, remove, remove_tree, temporary_directory
 
 
 def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
-    """The files of the GGUF model with the id `where`, which may have a tag. Empty for a repository of another kind.
+    """The files of the GGUF model with the id `where`, which may have a tag, then its projector if it has one.
 
-    Raises as `quantisations.chosen_files`.
+    Empty for a repository of another kind. Raises as `quantisations.chosen_files`.
     """
     repository, tag = split_tag(where)
     files = {file.name: file for file in listed}
@@ -42,7 +43,10 @@ def gguf_files(listed: Sequence[HubFile], where: str) -> list[HubFile]:
     if not tag and (not has_gguf or (CONFIG in files and any(name.endswith(".safetensors") for name in files))):
         return []
     names = chosen_files(files, tag, repository)
-    return [replace(files[name], stored_as=own) for name, own in zip(names, stored_gguf_names(len(names)), strict=True)]
+    stored = dict(zip(names, stored_gguf_names(len(names)), strict=True))
+    if projector := chosen_projector(files, names[0]):
+        stored[projector] = PROJECTOR
+    return [replace(files[name], stored_as=own) for name, own in stored.items()]
 
 
 def tagged_id(repository: HubRepository, first_file: str) -> str:
@@ -54,15 +58,15 @@ def describe_gguf(
     repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
 ) -> ModelCard:
     """The card that the model will have after a pull, from the headers of its files. Raises as `gguf_headers`."""
-    with gguf_headers(repository, revision, files, watch) as (_, card):
+    with gguf_headers(repository, revision, files, watch) as (_, card, _):
         return card
 
 
 @contextmanager
 def gguf_headers(
     repository: HubRepository, revision: str, files: Sequence[HubFile], watch: ProgressObserver
-) -> Generator[tuple[Path, ModelCard]]:
-    """A temporary directory that is like the stored model, but has holes for the tensors; and the model's card.
+) -> Generator[tuple[Path, ModelCard, list[HubFile]]]:
+    """A temporary directory that is like the stored model, but has holes for the tensors; the model's card; and its files.
 
     Raises:
         BadInput: no engine runs the model. CorruptModel: a file is damaged.
@@ -71,12 +75,35 @@ def gguf_headers(
         staging = PartialModel(repository.model_id, temporary / "model")
         staging.begin(revision)
         with _named_as_on_hub(repository, files, staging.files):
-            repository.fetch_headers(revision, files, staging.files, watch, _missing_bytes)
-            derive_files([staging.files / file.stored_name for file in files], staging, watch, runs=False)
+            files = _check_headers(repository, revision, files, staging.files, staging, watch, runs=False)
             # Mirrors may not list the digests. Then this one differs from that of the pulled model.
-            digest = joint_digest(staging.files, ((file.stored_name, file.sha256 or revision) for file in files))
+            digest = joint_digest(staging.files, sorted((file.stored_name, file.sha256 or revision) for file in files))
             card = engine_jobs.describe(staging.files, repository.model_id, watch, digest=digest)
-        yield staging.files, card
+        yield staging.files, card, files
+
+
+def _check_headers(
+    repository: HubRepository,
+    revision: str,
+    files: Sequence[HubFile],
+    directory: Path,
+    staging: PartialModel,
+    watch: ProgressObserver,
+    *,
+    runs: bool = True,
+) -> list[HubFile]:
+    """Fetch the headers into `directory`, and call `derive_files`. Returns `files` without a projector that is of no use."""
+    parts = [file for file in files if file.stored_name != PROJECTOR]
+    repository.fetch_headers(revision, parts, directory, watch, _missing_bytes)
+    derive_files([directory / file.stored_name for file in parts], staging, watch, runs=runs)
+    for file in files[len(parts) :]:
+        try:
+            repository.fetch_headers(revision, [file], directory, watch, _missing_bytes)
+        except CorruptModel:
+            remove(directory / PROJECTOR)
+        if not accepts_projector(directory / parts[0].stored_name, directory / PROJECTOR, staging, file.name):
+            return parts
+    return list(files)
 
 
 def fetch_gguf(
@@ -85,8 +112,8 @@ def fetch_gguf(
     files: Sequence[HubFile],
     staging: PartialModel,
     watch: ProgressObserver,
-) -> None:
-    """Download a model. What cannot run is refused before its weights are fetched.
+) -> list[HubFile]:
+    """Download a model, and return its files. What cannot run is refused before its weights are fetched.
 
     Raises as `gguf.derive_files`, or as a download does.
     """
@@ -99,14 +126,13 @@ def fetch_gguf(
         temporary_directory("meshinfer-headers-") as temporary,
         _named_as_on_hub(repository, files, temporary),
     ):
-        repository.fetch_headers(revision, files, temporary, watch, _missing_bytes)
         try:
-            derive_files([temporary / file.stored_name for file in files], staging, watch)
+            files = _check_headers(repository, revision, files, temporary, staging, watch)
         except (BadInput, NoRoom):
             if not (stored_gguf(staging.files) or any(staging.scratch.iterdir())):  # no download has begun
                 staging.discard()
             raise
-    repository.fetch(revision, files, staging, watch)
+    return repository.fetch(revision, files, staging, watch)
 
 
 def _take_earlier_download(files: Sequence[HubFile], staging: PartialModel) -> None:

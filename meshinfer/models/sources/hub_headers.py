@@ -66,7 +66,7 @@ def headers_of(
     model_id = repository.model_id
     if files := gguf_files(listed, model_id):
         files = repository.measure(revision, files, watch)
-        with gguf_headers(repository, revision, files, watch) as (directory, card):
+        with gguf_headers(repository, revision, files, watch) as (directory, card, files):
             yield directory, card, files
         return
     with temporary_directory("meshinfer-headers-") as temporary:

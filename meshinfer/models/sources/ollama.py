@@ -1,4 +1,4 @@
-"""Pulls a model from Ollama's store: its GGUF file, with the system prompt and the sampling options of its Modelfile."""
+"""Pulls a model from Ollama's store: its GGUF file and projector, with the system prompt and the sampling options of its Modelfile."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ from meshinfer.models.store import PartialModel
 
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p")
 """The options that a model can suggest in its `generation_config.json`."""
-_APPLIED = ("model", "system", "params", "license")
+_APPLIED = ("model", "projector", "system", "params", "license")
 _NOT_APPLIED = {
     "template": "template (the chat template of the GGUF file is used)",
-    "projector": "image projector",
     "messages": "example messages",
 }
 _OWN_TEMPLATE = "{# The model's own template: #}"
@@ -60,7 +59,7 @@ class OllamaSource:
                     f"{layer.blob} of Ollama's {model.name} is missing", do=f"`ollama pull {model.name}`"
                 )
         staging.begin(f"ollama {model.name}")
-        promised = take_gguf(model.blobs("model"), staging, watch)
+        promised = take_gguf(model.blobs("model"), staging, watch, next(iter(model.blobs("projector")), None))
         left_out = [_NOT_APPLIED.get(each.kind, each.kind) for each in model.layers if each.kind not in _APPLIED]
         for blob in model.blobs("params"):
             options, file = read_json(blob), staging.files / "generation_config.json"

@@ -13,7 +13,7 @@ from meshinfer.base.errors import MeshinferError, PeerLost, Refused, UnknownMode
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.formats.extras import LLAMA, VLM
-from meshinfer.models.manifest import files_digest, has_gguf
+from meshinfer.models.manifest import files_digest, has_gguf, has_projector
 from meshinfer.models.versions import versions_in
 from meshinfer.topology.card import ModelVersion
 from meshinfer.topology.graph import Topology
@@ -135,8 +135,9 @@ class ModelCards:
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         model_id = decode(ModelInfoRequest, payload).model_id
         stored = list(filter(None, (self._local(model_id), self._local_part(model_id))))
-        if stored and (asker := self._topology().by_id.get(peer)) and not asker.reads_gguf:
-            stored = [info for info in stored if not has_gguf(info)]
+        if stored and (asker := self._topology().by_id.get(peer)) and not (asker.reads_gguf and asker.reads_images):
+            # It would reject the names of these files.
+            stored = [info for info in stored if not (has_projector(info) if asker.reads_gguf else has_gguf(info))]
             if not stored:
                 raise Refused(f"{model_id} is stored in GGUF format", do=f"update meshinfer on {asker.name}")
         local = max(stored, key=lambda info: info.pulled_at_ms, default=None)

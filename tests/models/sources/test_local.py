@@ -232,7 +232,9 @@ def test_a_quantisation_in_lm_studio_is_found_by_its_tag(user: Path, store: Mode
 def test_a_modelfile_is_applied_or_named(user: Path, store: ModelStore) -> None:
     prompt = 'Be "brief" {{ é }} \\n\n%}'
     in_ollama(user, system=prompt.encode(), params=b'{"temperature": 0.1, "stop": ["x"]}', projector=b"p")
-    assert "image projector, parameter stop" in get(store, "pocket:135m")
+    notes = get(store, "pocket:135m")
+    assert "its projector is damaged" in notes
+    assert "pocket:135m: parameter stop" in notes
     template = json.loads((store.path(POCKET) / "tokenizer_config.json").read_text())["chat_template"]
     render = Environment(autoescape=False).from_string(template).render
     assert render(messages=[{"role": "user", "content": "Hi"}]) == f"{prompt}|Hi|"
