@@ -186,34 +186,38 @@ class PartialFiles:
     def wait_for(self, group: int, report: Callable[[float], None]) -> None:
         """Wait until the tensors behind this group are stored: holes read as zeros.
 
-        `report` is called while this waits, with the fraction that is there.
+        `report` is called while this waits, with the fraction that is there. Raises as `stored_fraction`.
+        """
+        while (fraction := self.stored_fraction(group)) < 1:
+            report(fraction)
+            pause(LOOK_SECONDS)
+
+    def stored_fraction(self, group: int) -> float:
+        """How much of the tensors behind this group is stored.
 
         Raises:
             CorruptModel: some are missing, and nothing more comes. Or others took the place of the files.
         """
         wanted = self._groups[group]
-        while True:
-            still_come = self._still_come()  # asked first: the last parts are listed before this becomes false
-            listed = _stored_in(self._directory)
-            if listed.divided != self._divided:
-                raise CorruptModel(f"the files in {self._directory} were replaced", do="load the model again")
-            stored = listed.ranges
-            missing = [
-                (file, name, end - begin)
-                for (file, name), begin, end in wanted
-                if not _has(stored.get(file, []), begin, end)
-            ]
-            if not missing:
-                return
-            if not still_come:
-                file, name, _ = missing[0]
-                raise CorruptModel(
-                    f"{self._directory / file} has no data yet for {name}",
-                    expected="all tensors of the layers to load",
-                    do="`meshinfer models pull` the model on this node, which fetches all of it",
-                )
-            report(1 - sum(size for _, _, size in missing) / sum(end - begin for _, begin, end in wanted))
-            pause(LOOK_SECONDS)
+        still_come = self._still_come()  # asked first: the last parts are listed before this becomes false
+        listed = _stored_in(self._directory)
+        if listed.divided != self._divided:
+            raise CorruptModel(f"the files in {self._directory} were replaced", do="load the model again")
+        missing = [
+            (file, name, end - begin)
+            for (file, name), begin, end in wanted
+            if not _has(listed.ranges.get(file, []), begin, end)
+        ]
+        if not missing:
+            return 1.0
+        if not still_come:
+            file, name, _ = missing[0]
+            raise CorruptModel(
+                f"{self._directory / file} has no data yet for {name}",
+                expected="all tensors of the layers to load",
+                do="`meshinfer models pull` the model on this node, which fetches all of it",
+            )
+        return 1 - sum(size for _, _, size in missing) / sum(end - begin for _, begin, end in wanted)
 
 
 def _stored_in(directory: Path) -> StoredRanges:

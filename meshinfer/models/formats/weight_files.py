@@ -78,6 +78,19 @@ def find_weight_files(directory: Path) -> WeightFiles:
     return found
 
 
+def spans_of(directory: Path, tensors: Collection[tuple[str, str]], most: int) -> tuple[tuple[str, int, int], ...]:
+    """File, begin and end of these (file, name), with neighbours joined. Gaps are included if there would be nearly `most`."""
+    spans: list[tuple[str, int, int]] = []
+    for file in sorted({file for file, _ in tensors}):
+        start = 8 + len(read_header(directory / file)[1])
+        for tensor in read_tensor_headers(directory / file):
+            if (file, tensor.name) in tensors:
+                begin = start + tensor.begin
+                follows = spans and spans[-1][0] == file and (spans[-1][2] == begin or len(spans) >= most // 2)
+                spans.append((file, spans.pop()[1] if follows else begin, start + tensor.end))
+    return tuple(spans)
+
+
 def choose_weight_files(
     where: str, tensors: Tensors, weight_map: Mapping[str, str], are_equal: Callable[[str, str], bool]
 ) -> WeightFiles:

@@ -32,7 +32,7 @@ def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights:
     Without weights its parameters are random. mlx-vlm's errors pass through.
     """
     (directory / "offload_index.json").unlink(missing_ok=True)  # with it, mlx-vlm would accept missing tensors
-    utils = _import_for(config)
+    utils = import_for(config)
     with recorded_tensors() as tensors:
         whole = utils.load_model(directory, lazy=True) if with_weights else build_model(config)
     family = importlib.import_module(f"{__package__}.{VLM_FAMILIES[config['model_type']]}")
@@ -43,7 +43,7 @@ def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights:
 
 def build_model(config: Mapping[str, Any]) -> Any:
     """The whole model as mlx-vlm has it, with lazy random weights."""
-    utils = _import_for(config)
+    utils = import_for(config)
     settings = {"text_config": {}, "vision_config": {}} | copy.deepcopy(dict(config))
     package, _ = utils.get_model_and_args(settings)
     arguments = utils.update_module_configs(
@@ -52,7 +52,7 @@ def build_model(config: Mapping[str, Any]) -> Any:
     return package.Model(arguments)
 
 
-def _import_for(config: Mapping[str, Any]) -> Any:
+def import_for(config: Mapping[str, Any]) -> Any:
     """Import mlx-vlm's code for a model, and adapt it to the engine. Returns `mlx_vlm.utils`."""
     importlib.invalidate_caches()  # it may have been installed after this process started
     sys.modules.setdefault(_NO_AUDIO.__name__, _NO_AUDIO)

@@ -1,0 +1,88 @@
+"""`engine.interface.VisionEncoder` for MLX.
+
+It imports mlx-vlm for the first layout, and reads the tower for the first image. So a model that only gets text starts as fast
+as one without an encoder. The tower's tensors may still be arriving by then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import cached_property
+from pathlib import Path
+
+import mlx.core as mx
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.base.threads import pause
+from meshinfer.engine.interface import VisionEncoder
+from meshinfer.engine.mlx.memory import reporting_out_of_memory
+from meshinfer.engine.mlx.platform import Platform
+from meshinfer.engine.mlx.tensor_uses import FileTensor, PartialFiles
+from meshinfer.engine.mlx.vision.processor import LIBRARY_ERRORS, ImageProcessor, reason_of
+from meshinfer.engine.mlx.vision.tower import Tower
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.extras import VLM, require_extra
+from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES
+from meshinfer.models.formats.vision import tower_tensors
+from meshinfer.wire.images import Image, ImageLayout
+
+_POLL_SECONDS = 0.01
+"""Between polls for the tower's tensors. Other sessions' steps wait this long, too."""
+
+
+class MlxVisionEncoder(VisionEncoder):
+    """For the model in `directory`, which has a `VisionCard`. `still_come` returns whether parts of it are being fetched.
+
+    Its methods also raise CorruptModel and MissingExtra. The next call tries again.
+    """
+
+    def __init__(self, directory: Path, platform: Platform, still_come: Callable[[], bool] = lambda: False) -> None:
+        self._directory, self._platform, self._still_come = directory, platform, still_come
+        self._config = read_json(directory / CONFIG)
+        self._tower: Tower | None = None
+
+    def layout(self, width: int, height: int) -> ImageLayout:
+        with reporting_out_of_memory():
+            return self._processor.layout(width, height)
+
+    def encode(self, image: Image) -> Generator[None, None, mx.array]:
+        try:
+            with reporting_out_of_memory():
+                inputs = self._processor.inputs(image)
+                yield
+                tower = yield from self._loaded_tower()
+                return (yield from tower.features(inputs, self._processor.token_id))
+        except LIBRARY_ERRORS as error:
+            raise CorruptModel(
+                f"the vision encoder in {self._directory} does not match its config ({reason_of(error)})",
+                do="pull the model again, or take another conversion of it",
+            ) from error
+        finally:
+            mx.clear_cache()
+
+    @cached_property
+    def _processor(self) -> ImageProcessor:
+        require_extra(VLM, "input of images")
+        return ImageProcessor(self._directory, self._config)
+
+    def _loaded_tower(self) -> Generator[None, None, Tower]:
+        if self._tower is None:
+            tensors = self._lazy_tensors()
+            if (self._directory / STORED_RANGES).exists():
+                files = PartialFiles(self._directory, tensors, [tensors.values()], self._still_come)
+                while files.stored_fraction(0) < 1:
+                    pause(_POLL_SECONDS)
+                    yield
+            weights = {name: array for (_, name), array in tensors.items()}
+            # Another image may have waited, too.
+            self._tower = self._tower or Tower(self._directory, self._config, weights, self._platform)
+            del tensors, weights
+        yield from self._tower.read()
+        return self._tower
+
+    def _lazy_tensors(self) -> dict[FileTensor, mx.array]:
+        found: dict[FileTensor, mx.array] = {}
+        for file, tensors in tower_tensors(self._directory).items():
+            loaded = dict[str, mx.array](mx.load(str(self._directory / file)))  # pyright: ignore
+            found |= {(file, tensor.name): loaded[tensor.name] for tensor in tensors}
+        return found

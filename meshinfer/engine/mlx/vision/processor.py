@@ -1,0 +1,117 @@
+"""Turns an image into tokens and a tower's inputs, with mlx-vlm's processor for the model."""
+
+from __future__ import annotations
+
+import importlib
+import io
+import itertools
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import PIL.Image
+
+from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.engine.mlx.headers import directory_with
+from meshinfer.engine.mlx.vlm.loading import import_for
+from meshinfer.models.formats.vision import VISION_FAMILIES, is_bidirectional
+from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS, Image, ImageLayout, ImageRun
+
+Inputs = dict[str, Any]
+"""The arguments of an mlx-vlm model: `input_ids`, `pixel_values`, and others by family."""
+
+LIBRARY_ERRORS = (
+    ValueError,
+    TypeError,
+    LookupError,
+    AttributeError,
+    RuntimeError,
+    ArithmeticError,
+    OSError,
+    ImportError,
+)
+"""If a model's files do not match, mlx-vlm and transformers fail with any of these."""
+
+
+class ImageProcessor:
+    """Raises CorruptModel if the files in `directory` make no processor."""
+
+    def __init__(self, directory: Path, config: Mapping[str, Any]) -> None:
+        self._family = VISION_FAMILIES[config["model_type"]]
+        self._is_bidirectional = is_bidirectional(config)
+        module, _, name = self._family.processor.rpartition(".")
+        try:
+            import_for(config)
+            processor_class = getattr(importlib.import_module(f"mlx_vlm.models.{module}"), name)
+            with directory_with(directory, ()) as chosen, warnings.catch_warnings(action="ignore"):
+                for template in chosen.glob("chat_template.*"):
+                    template.unlink()  # mlx-vlm would read it in the system's encoding
+                # Not by AutoProcessor, which mlx-vlm lets run a repository's code.
+                self._processor = processor_class.from_pretrained(str(chosen), trust_remote_code=False)
+            self.token_id: int = (
+                config.get("image_token_index") or config.get("image_token_id") or self._processor.image_token_id
+            )
+            """The placeholder at the positions that take features."""
+        except LIBRARY_ERRORS as error:
+            raise CorruptModel(
+                f"the image processor in {directory} cannot be built ({reason_of(error)})",
+                do="pull the model again, or take another conversion of it",
+            ) from error
+
+    def layout(self, width: int, height: int) -> ImageLayout:
+        """See `VisionEncoder.layout`. The processor has no function for it, so it gets a blank image."""
+        _check_size(width, height)
+        inputs = self._process(PIL.Image.new("RGB", (width, height)))
+        ids: list[int] = inputs["input_ids"][0].tolist()
+        if len(ids) > MAX_IMAGE_TOKENS:
+            raise BadInput(f"an image of {width}×{height} pixels makes {len(ids)} tokens", do="send a smaller one")
+        columns = 0
+        if self._family.has_mrope:
+            columns = int(inputs["image_grid_thw"][0, 2]) // self._processor.image_processor.merge_size
+        runs: list[ImageRun] = []
+        start = 0
+        for token_id, equal in itertools.groupby(ids):
+            count = len(list(equal))
+            if token_id == self.token_id:
+                runs.append(ImageRun(start, count, token_id, columns, self._is_bidirectional))
+            start += count
+        if not runs:
+            raise CorruptModel(
+                f"the model's tokenizer does not give {self._family.placeholder} the image token {self.token_id}",
+                do="take another conversion of the model",
+            )
+        return ImageLayout(tuple(ids), tuple(runs))
+
+    def inputs(self, image: Image) -> Inputs:
+        """Raises BadInput if the file cannot be decoded, or has another size."""
+        _check_size(image.width, image.height)
+        try:
+            with PIL.Image.open(io.BytesIO(image.data), formats=("PNG", "JPEG")) as file:
+                if file.size != (image.width, image.height):
+                    raise BadInput(
+                        f"an image has {file.width}×{file.height} pixels", expected=f"{image.width}×{image.height}"
+                    )
+                picture = file.convert("RGB")
+        except (OSError, ValueError, SyntaxError, PIL.Image.DecompressionBombError) as error:
+            raise BadInput(f"an image cannot be decoded ({reason_of(error)})") from error
+        return self._process(picture)
+
+    def _process(self, picture: PIL.Image.Image) -> Inputs:
+        try:
+            inputs = self._processor(text=[self._family.placeholder], images=[picture], add_special_tokens=False)
+        except LIBRARY_ERRORS as error:
+            raise BadInput(
+                f"the model takes no image of {picture.width}×{picture.height} pixels ({reason_of(error)})",
+                do="send it in another size",
+            ) from error
+        return {name: value for name, value in inputs.items() if name != "attention_mask"}
+
+
+def reason_of(error: Exception) -> str:
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+
+
+def _check_size(width: int, height: int) -> None:
+    if min(width, height) < 1 or width * height > MAX_IMAGE_PIXELS:
+        raise BadInput(f"an image of {width}×{height} pixels", expected=f"1 to {MAX_IMAGE_PIXELS} pixels")

@@ -1,0 +1,193 @@
+"""mlx-vlm's model without its language model: the vision tower and the projector.
+
+mlx-vlm computes features in `get_input_embeddings`, in another way for each family. That method runs here unchanged, over a
+stand-in for the language model. It only builds a graph. The outputs of the tower's layers are noted meanwhile, and evaluated one
+after the other. So other work can run in between, and only one layer's temporary arrays are alive.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import mlx.core as mx
+from mlx import nn
+from mlx.utils import tree_flatten
+
+from meshinfer.base.units import MIB
+from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
+from meshinfer.engine.mlx.platform import Platform, uses_gpu_path
+from meshinfer.engine.mlx.vision.processor import Inputs
+from meshinfer.engine.mlx.vlm.loading import build_model, import_for
+from meshinfer.models.formats.vision import SCORES_AT_ONCE
+
+_READ_BYTES = 32 * MIB
+"""Of weights, between two yields."""
+_noted: list[Any] = []
+"""The arrays to evaluate one by one, of the graph that is being built."""
+
+
+class Tower:
+    """Builds the tower from `weights`, which stay lazy. mlx-vlm's errors pass through."""
+
+    def __init__(
+        self, directory: Path, config: Mapping[str, Any], weights: dict[str, mx.array], platform: Platform
+    ) -> None:
+        utils, config = import_for(config), {**config, "audio_config": None}
+        package, _ = utils.get_model_and_args(config)
+        self._model = model = build_model(config)
+        # Files first: macOS kills a command buffer that waits about 5 s, as for a slow disk.
+        self._unread = deque(weights.values())
+        weights = utils.sanitize_weights(model, weights)
+        weights = utils.sanitize_weights(package.VisionModel, weights, model.config.vision_config)
+        width: int = model.config.text_config.hidden_size
+        del model["language_model"]
+        model.language_model = text = _NoLanguageModel(width)
+        utils.load_model_weights(model, config, weights, directory, lazy=True)
+        if platform.keeps_weights:
+            _compute_in_float32(model)
+        elif platform.computes_float32:
+            model.set_dtype(mx.float32)
+        flat: Any = tree_flatten(model.parameters())
+        self._unread.extend(array for _, array in flat)
+        if not platform.computes_float32:
+            floats = (array for _, array in flat if mx.issubdtype(array.dtype, mx.floating))
+            text.dtype = max(floats, key=lambda array: array.size).dtype
+        for module in model.modules():
+            for layers in (child for child in module.values() if isinstance(child, list)):
+                for layer in (each for each in layers if isinstance(each, nn.Module)):
+                    layer.__class__ = _noting(type(layer))
+        # Gemma 3's language model scales all its inputs, so mlx-vlm divides the features first.
+        self._scale = width**0.5 if config["model_type"] == "gemma3" else None
+
+    def read(self) -> Generator[None]:
+        """Read and convert the weights, as far as that has not happened."""
+        read_bytes = 0
+        while self._unread:
+            mx.eval(self._unread[0])
+            read_bytes += self._unread.popleft().nbytes
+            if read_bytes >= _READ_BYTES:
+                read_bytes = 0
+                yield
+
+    def features(self, inputs: Inputs, token_id: int) -> Generator[None, None, mx.array]:
+        """What the first layer gets at the positions of `token_id`, and DeepStack's features beside it."""
+        parts: list[mx.array] = []
+        for tile in _tiles(inputs, token_id):
+            steps = self._graph(tile, token_id)
+            while len(steps) > 1:
+                mx.eval(steps.popleft())
+                yield
+            parts.append(steps.pop())
+            mx.eval(parts[-1])
+        features = mx.concatenate(parts)
+        mx.eval(features)
+        return features
+
+    def _graph(self, inputs: Inputs, token_id: int) -> deque[Any]:
+        """Lazy arrays in the order of their computation. The last one has the features."""
+        try:
+            with _attention_in_parts():
+                found = self._model.get_input_embeddings(**inputs)
+            rows = [index for index, token in enumerate(inputs["input_ids"][0].tolist()) if token == token_id]
+            features = found.inputs_embeds[0, mx.array(rows)]
+            if self._scale:
+                features *= mx.array(self._scale, features.dtype)
+            if found.deepstack_visual_embeds is not None:
+                features = mx.concatenate([features, *found.deepstack_visual_embeds], axis=-1)
+            return deque([*_noted, features])
+        finally:
+            _noted.clear()
+
+
+class _NoLanguageModel:
+    """What `get_input_embeddings` uses of the language models of all families. Every token's embedding is zero."""
+
+    embed_scale = 1
+    hidden_size_per_layer_input = 0
+
+    def __init__(self, width: int) -> None:
+        self.model, self.dtype, self._width = self, mx.float32, width
+
+    def embed_tokens(self, ids: mx.array) -> mx.array:
+        return mx.zeros((*ids.shape, self._width), self.dtype)
+
+    embed = embed_tokens
+
+    def embed_norm(self, embedded: mx.array) -> mx.array:
+        return embedded
+
+    def get_rope_index(self, *_arguments: Any, **_options: Any) -> tuple[None, None]:
+        return None, None
+
+
+def _tiles(inputs: Inputs, token_id: int) -> list[Inputs]:
+    """Idefics has pixels of [1, tiles, channels, height, width], and as many tokens for each tile. Others have one tile."""
+    if "pixel_attention_mask" not in inputs:
+        return [inputs]
+    count = inputs["pixel_values"].shape[1]
+    ids = mx.full((1, inputs["input_ids"][0].tolist().count(token_id) // count), token_id)
+    pixels = "pixel_values", "pixel_attention_mask"
+    return [{"input_ids": ids} | {name: inputs[name][:, at : at + 1] for name in pixels} for at in range(count)]
+
+
+def _compute_in_float32(model: nn.Module) -> None:
+    """Let activations be float32. The CPU kernels multiply them with the matrices of linear layers as these are stored.
+
+    Towers convert pixels to the type of their patch embedding, so that becomes float32.
+    """
+    compute_in_float32(model)
+    for path, module in model.named_modules():
+        if "patch_embed" in path or not isinstance(module, nn.Linear | nn.QuantizedLinear):
+            own = {name: value for name, value in module.items() if isinstance(value, mx.array)}
+            module.update(
+                {
+                    name: array.astype(mx.float32)
+                    for name, array in own.items()
+                    if mx.issubdtype(array.dtype, mx.floating)
+                }
+            )
+
+
+@functools.cache
+def _noting(layer_class: Any) -> type:
+    class Noting(layer_class):
+        def __call__(self, *arguments: Any, **options: Any) -> Any:
+            _noted.append(super().__call__(*arguments, **options))
+            return _noted[-1]
+
+    return Noting
+
+
+@contextmanager
+def _attention_in_parts() -> Generator[None]:
+    """On a CPU, divide attention by its queries, and note each part.
+
+    One layer's attention takes over ten seconds for Qwen's largest images, and without the CPU kernels 17 GB for its scores.
+    """
+    attend: Any = mx.fast.scaled_dot_product_attention
+
+    def in_parts(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
+        batch, heads, length, _ = queries.shape
+        step = max(1, SCORES_AT_ONCE // (batch * heads * keys.shape[2]))
+        if length <= step or isinstance(mask, str):
+            return attend(queries, keys, values, mask=mask, **options)
+        _noted.append([queries, keys, values])
+        parts: list[mx.array] = []
+        for start in range(0, length, step):
+            rows = slice(start, start + step)
+            own_mask = mask[..., rows, :] if mask is not None and mask.shape[-2] > 1 else mask
+            parts.append(attend(queries[:, :, rows], keys, values, mask=own_mask, **options))
+        _noted.extend(parts)
+        return mx.concatenate(parts, axis=2)
+
+    if not uses_gpu_path():  # a GPU compiles the callers, and keeps no scores
+        mx.fast.scaled_dot_product_attention = in_parts
+    try:
+        yield
+    finally:
+        mx.fast.scaled_dot_product_attention = attend

@@ -1,0 +1,244 @@
+"""The model types whose images MLX reads, and the cards of their vision encoders (`engine.mlx.vision`).
+
+A card follows from configs and the headers of weight files. So it needs neither mlx-vlm nor the weights. Its sizes of images are
+estimates for planning; the exact tokens come from mlx-vlm's processor.
+
+    image ── resized, perhaps cut into tiles ──▶ patches ── tower ──▶ merged, projected ──▶ tokens
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from meshinfer.base.errors import CorruptModel
+from meshinfer.base.units import MIB
+from meshinfer.models.formats.adapters import STORED_ADAPTER
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.extras import VLM
+from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.own_code import names_code
+from meshinfer.models.formats.safetensors import TensorHeader, read_tensor_headers
+from meshinfer.models.formats.weight_files import find_weight_files, spans_of
+from meshinfer.planning.model_card import MAX_MTP_SPANS, TYPICAL_IMAGE_SIZE, TensorBytes, VisionCard
+from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.wire.images import MAX_IMAGE_PIXELS
+
+log = logging.getLogger(__name__)
+
+Settings = Mapping[str, Any]
+
+SCORES_AT_ONCE = 2**25
+"""On a CPU, attention is computed in parts with at most this many scores. More would delay other sessions' steps longer."""
+
+_LIBRARY_BYTES = 150 * MIB
+"""mlx-vlm, transformers and Pillow."""
+_TOKENIZER_BYTES_PER_TOKEN = 1500
+"""The processor has a tokenizer of its own."""
+_BYTES_PER_PIXEL = 100
+"""The processor's copies of a resized image, in float32."""
+
+_TOWER = re.compile(
+    r"(?:model\.)?(?:language_model\.(?=visual))?"
+    r"(?:visual|vision_(?:tower|model|encoder|adapter|projection)|connector|embed_vision|multi_modal_projector)\."
+)
+_LAYER = re.compile(r"\.(?:layers|blocks|resblocks)\.(\d+)\.")
+_FLOATS = frozenset({"F16", "BF16", "F32"})
+
+
+class Cut(NamedTuple):
+    """What an image of some size becomes."""
+
+    tiles: int
+    patches: int
+    """Of each tile. They attend to each other."""
+    tokens: int
+    """Of all tiles."""
+
+
+@dataclass(frozen=True, slots=True)
+class VisionFamily:
+    """What mlx-vlm does not tell about a model type."""
+
+    processor: str
+    """Its class, below `mlx_vlm.models`."""
+    placeholder: str
+    """What the chat template writes for an image."""
+    cut: Callable[[Settings, Settings, int, int], Cut]
+    """From the model's config, the image processor's settings, and an image's width and height."""
+    has_mrope: bool = False
+    needs_settings: bool = False
+    """Its image processor has no defaults."""
+
+
+def _number(settings: Settings, path: str, default: int) -> int:
+    """The positive integer at a path such as `size.longest_edge`, or `default`."""
+    value: Any = settings
+    for key in path.split("."):
+        value = cast("Settings", value).get(key) if isinstance(value, Mapping) else None
+    return value if type(value) is int and 0 < value < 2**31 else default
+
+
+def _grid(width: int, height: int, token_side: int, merge: int, most_tokens: int) -> Cut:
+    tokens = max(1, min(math.ceil(width / token_side) * math.ceil(height / token_side), most_tokens))
+    return Cut(1, tokens * merge**2, tokens)
+
+
+def _idefics_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+    tile = _number(settings, "max_image_size.longest_edge", 364)
+    scale = _number(settings, "size.longest_edge", 4 * tile) / max(width, height) / tile
+    tiles = math.ceil(width * scale) * math.ceil(height * scale) if settings.get("do_image_splitting", True) else 1
+    tiles += tiles > 1  # the whole image follows
+    patches = (tile // _number(config, "vision_config.patch_size", 14)) ** 2
+    return Cut(tiles, patches, tiles * patches // _number(config, "scale_factor", 2) ** 2)
+
+
+def _qwen_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+    merge = _number(config, "vision_config.spatial_merge_size", 2)
+    side = merge * _number(config, "vision_config.patch_size", 14)
+    most_pixels = _number(settings, "max_pixels", _number(settings, "size.longest_edge", 1280 * 28 * 28))
+    return _grid(width, height, side, merge, most_pixels // side**2)
+
+
+def _gemma4_cut(_config: Settings, settings: Settings, _width: int, _height: int) -> Cut:
+    tokens = _number(settings, "max_soft_tokens", 280)
+    return Cut(1, tokens * _number(settings, "pooling_kernel_size", 3) ** 2, tokens)
+
+
+_QWEN_PLACEHOLDER = "<|vision_start|><|image_pad|><|vision_end|>"
+_QWEN3 = VisionFamily("qwen3_vl.processing_qwen3_vl.Qwen3VLProcessor", _QWEN_PLACEHOLDER, _qwen_cut, has_mrope=True)
+
+VISION_FAMILIES: dict[str, VisionFamily] = {
+    "gemma4": VisionFamily("gemma4.processing_gemma4.Gemma4Processor", "<|image|>", _gemma4_cut),
+    "idefics3": VisionFamily(
+        "idefics3.processing_idefics3.Idefics3Processor", "<image>", _idefics_cut, needs_settings=True
+    ),
+    "qwen3_5": _QWEN3,
+    "qwen3_5_moe": _QWEN3,
+    "smolvlm": VisionFamily(
+        "smolvlm.processing_smolvlm.SmolVLMProcessor", "<image>", _idefics_cut, needs_settings=True
+    ),
+}
+"""By model type. Each is compared with mlx-vlm in the tests, its encoder and its stages."""
+
+
+def is_bidirectional(config: Settings) -> bool:
+    """Whether the tokens of an image attend to each other in both directions."""
+    return config["model_type"] == "gemma3" or _text(config).get("use_bidirectional_attention") == "vision"
+
+
+def tower_tensors(directory: Path) -> dict[str, list[TensorHeader]]:
+    """The tensors of the vision tower and its projector, by file. Raises as `find_weight_files` does."""
+    found = {
+        file: [tensor for tensor in read_tensor_headers(directory / file) if _TOWER.match(tensor.name)]
+        for file in find_weight_files(directory).all
+        if file != STORED_ADAPTER
+    }
+    return {file: tensors for file, tensors in found.items() if tensors}
+
+
+def vision_card(directory: Path, layer_count: int, hidden_size: int, vocab_size: int) -> VisionCard | None:
+    """The card of the encoder for the language model in `directory`, which has these sizes.
+
+    None if its type takes no images here, or if it was converted without its tower.
+    """
+    config = read_json(directory / CONFIG)
+    family = VISION_FAMILIES.get(str(config.get("model_type")))
+    if family is None or not config.get("vision_config") or names_code(config):
+        return None
+    files = tower_tensors(directory)
+    tensors = [tensor for each in files.values() for tensor in each]
+    try:
+        settings = _processor_settings(directory)
+    except CorruptModel as error:
+        log.warning("the model takes no images: %s", error.what)
+        return None
+    tower = _measure(tensors, _number(config, "quantization.bits", 4))
+    if tower is None or (family.needs_settings and not settings):
+        return None
+    side = math.isqrt(MAX_IMAGE_PIXELS)
+    typical, largest = (family.cut(config, settings, *size) for size in (TYPICAL_IMAGE_SIZE, (side, side)))
+    deepstack: Any = cast("Settings", config["vision_config"]).get("deepstack_visual_indexes") or ()
+    # Gemma 4's small models project the input into every layer.
+    feeds_all = config["model_type"] == "gemma4" and _text(config).get("hidden_size_per_layer_input", True)
+    feature_bytes = 4 * largest.tokens * hidden_size * (1 + len(deepstack))
+    return VisionCard(
+        engine=DEFAULT_ENGINE,
+        weights=_bytes(tensors),
+        working_bytes=_LIBRARY_BYTES
+        + _TOKENIZER_BYTES_PER_TOKEN * vocab_size
+        + _step_bytes(config, tower, largest)
+        + 2 * feature_bytes,
+        image_flops=tower.flops(typical),
+        image_tokens=typical.tokens,
+        spans=spans_of(directory, {(file, each.name) for file in files for each in files[file]}, MAX_MTP_SPANS),
+        extra=VLM,
+        first_layers=layer_count if feeds_all else 1 + len(deepstack),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Tower:
+    layers: int
+    width: int
+    inner_width: int
+    """Of the widest product in a layer."""
+    layer_elements: int
+    """Of the matrices in all layers."""
+    other_elements: int
+    """Of the matrices before and after them."""
+
+    def flops(self, cut: Cut) -> int:
+        attention = 4 * self.layers * self.width * cut.patches**2
+        return cut.tiles * (2 * self.layer_elements * cut.patches + attention) + 2 * self.other_elements * cut.tokens
+
+
+def _measure(tensors: Sequence[TensorHeader], bits: int) -> _Tower | None:
+    """None without layers, or with weights in FP8, AWQ or GPTQ, which the encoder does not convert."""
+    matrices = [each for each in tensors if len(each.shape) >= 2 and not each.name.endswith((".scales", ".biases"))]
+    in_layers = [each for each in matrices if _LAYER.search(each.name)]
+    if not in_layers or any(each.dtype not in {*_FLOATS, "U32"} for each in in_layers):
+        return None
+
+    def elements(some: Sequence[TensorHeader]) -> int:
+        return sum(math.prod(each.shape) * (32 if each.dtype == "U32" else bits) // bits for each in some)
+
+    layers = {found[1] for each in in_layers if (found := _LAYER.search(each.name))}
+    rows = [each.shape[0] for each in in_layers]
+    return _Tower(len(layers), min(rows), max(rows), elements(in_layers), elements(matrices) - elements(in_layers))
+
+
+def _step_bytes(config: Settings, tower: _Tower, cut: Cut) -> int:
+    """Peak memory while an image is encoded, in float32."""
+    pixels = cut.tiles * cut.patches * _number(config, "vision_config.patch_size", 16) ** 2
+    layer = cut.patches * (4 * tower.inner_width + 8 * tower.width)
+    scores = 2 * min(SCORES_AT_ONCE, tower.width * cut.patches**2 // 32)  # without the CPU kernels
+    if config["model_type"] == "gemma4":  # it looks positions up with a one-hot matrix, and has a mask
+        layer += cut.patches * (5 * _number(config, "vision_config.position_embedding_size", 10240) + 2 * cut.patches)
+    return _BYTES_PER_PIXEL * pixels + 4 * (layer + scores)
+
+
+def _bytes(tensors: Sequence[TensorHeader]) -> TensorBytes:
+    floats = [each for each in tensors if each.dtype in _FLOATS]
+    total, float_bytes = (sum(each.end - each.begin for each in some) for some in (tensors, floats))
+    return TensorBytes(total - float_bytes, sum(math.prod(each.shape) for each in floats), float_bytes)
+
+
+def _processor_settings(directory: Path) -> Settings:
+    """Those of the image processor, from the file of transformers 4 or that of transformers 5."""
+    old, new = (
+        read_json(path) if path.exists() else {}
+        for path in (directory / "preprocessor_config.json", directory / "processor_config.json")
+    )
+    nested = new.get("image_processor")
+    return {**old, **cast("Settings", nested)} if isinstance(nested, Mapping) else old
+
+
+def _text(config: Settings) -> Settings:
+    text = config.get("text_config")
+    return cast("Settings", text) if isinstance(text, Mapping) else config
