@@ -7,6 +7,8 @@
 | `rope` | all | M-RoPE: a token in a run has three positions. Text after it has one, which is lower than its place in the KV cache. |
 | a cache's `make_mask` | all | A token in a bidirectional run also attends to the later ones of its run. |
 
+The layers of mlx-vlm get positions and masks as arguments, so their blocks apply `VlmBlock.images` themselves.
+
 Positions follow from the session's images alone, so KV caches, snapshots and blocks store nothing more. Decode steps only add a
 constant to each row's position, and can be captured, built ahead and run ahead.
 """
@@ -17,7 +19,7 @@ import copy
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any
 
 import mlx.core as mx
@@ -27,6 +29,7 @@ from mlx import nn
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.mlx.structure import CallHooks, Hook, layers_of
 from meshinfer.engine.mlx.tensor_group import TensorGroup
+from meshinfer.engine.mlx.vlm.model import VlmBlock
 from meshinfer.wire.images import FIRST_IMAGE_ID, PromptImage, RunPart, rope_offset, rope_positions, run_parts
 
 _AFTER_ALL_IMAGES = 2**31 - 2
@@ -84,8 +87,9 @@ class StepImages:
             if features is not None and len(features.get(part.digest, ())) < part.feature_row + part.count:
                 raise ProtocolError(f"the image at {part.position} has no features", expected="an encoded image")
         own = [features[part.digest][part.feature_row :][: part.count] for _, part in parts] if features else []
-        step = StepImages(images, [position for _, position, _ in rows], length, parts, own, group)
-        return step if parts or step.rope_offsets is not None else None
+        if not parts and not any(image.runs[0].columns for each in images for image in each):
+            return None
+        return StepImages(images, [position for _, position, _ in rows], length, parts, own, group)
 
     @staticmethod
     def of_decode(images: Sequence[Sequence[PromptImage]]) -> StepImages | None:
@@ -105,6 +109,12 @@ class StepImages:
             return None
         rows = [rope_positions(own, start, self.length) for own, start in zip(self.images, self.starts, strict=True)]
         return mx.array(np.array(rows, np.int32).transpose(2, 0, 1))
+
+    def rope_positions_at(self, places: mx.array) -> mx.array:
+        """[3, 1, count]: the positions of any tokens of the only session, from their `places` [1, count] in it."""
+        table = mx.array(_position_table(tuple(self.images[0])))
+        last = table.shape[1] - 1
+        return table[:, mx.minimum(places, last)] + mx.maximum(places - last, 0)
 
     @cached_property
     def lookahead(self) -> mx.array | None:
@@ -126,6 +136,13 @@ class StepImages:
         for (_, part), (row, span) in zip(self.parts, self.spans(), strict=True):
             values[row, span] = value(part, span)
         return values
+
+
+@lru_cache(maxsize=8)
+def _position_table(images: Sequence[PromptImage]) -> Any:
+    """NumPy's [3, tokens], up to the first token after the last image."""
+    run = images[-1].runs[-1]
+    return np.array(rope_positions(images, 0, images[-1].start + run.start + run.tokens + 1), np.int32).T
 
 
 class ImageHooks:
@@ -157,10 +174,13 @@ class ImageHooks:
             hooks += self._feature_hooks(step)
         if step.rope_positions is not None or step.rope_offsets is not None:
             hooks += [(rope, partial(self._rotate, step)) for rope in self._ropes]
-        with self._hooks.applied(hooks), ExitStack() as masks:
+        with self._hooks.applied(hooks), ExitStack() as changes:
+            for block in (layer for layer in self._layers if isinstance(layer, VlmBlock)):
+                vars(block)["images"] = step
+                changes.callback(vars(block).pop, "images")
             if step.parts and step.length > 1 and step.lookahead is not None:
                 for own in {id(own): own for own in cache}.values():
-                    masks.enter_context(_looking_ahead(own, step.lookahead, only_windows=self._type in _GEMMA_4))
+                    changes.enter_context(_looking_ahead(own, step.lookahead, only_windows=self._type in _GEMMA_4))
             yield
 
     # --- features ---------------------------------------------------------------------------------

@@ -98,6 +98,7 @@ def _gemma4(text: dict[str, Any], **vision: Any) -> Recipe:
     config = {
         "model_type": "gemma4", "text_config": _GEMMA4_TEXT | text, "vision_config": tower, "audio_config": None,
         "boi_token_id": 257, "eoi_token_id": 258, "image_token_id": 259, "video_token_id": 260, "audio_token_id": 261,
+        "vocab_size": VOCABULARY,
     }  # fmt: skip
     images = {
         "image_processor_type": "Gemma4ImageProcessor",

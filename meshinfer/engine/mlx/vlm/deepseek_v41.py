@@ -71,15 +71,18 @@ class _Block(VlmBlock):
     def run(self, carried: Sequence[mx.array], tokens: mx.array, cache: WrappedCache, handoff: Handoff) -> Any:
         (hidden, mix, keys, candidates), inner, args = carried, cache.inner, self.args
         index, length = self.layer.layer_idx, tokens.shape[1]
+        # Tokens of images are in no n-gram, and choose experts with a bias of their own.
+        is_image = tokens == args.image_token_id if self.images else None
+        is_text = None if is_image is None else ~is_image
         if self.hashes is not None:
-            rows = self.hashes(tokens, cache.offset, inner)[:, :, self.layer.engram.layer_hash_index]
-            hidden = self.layer.engram(hidden, rows)
+            rows = self.hashes(tokens, cache.offset, inner, is_text)[:, :, self.layer.engram.layer_hash_index]
+            hidden = self.layer.engram(hidden, rows, is_text)
         vars(inner).update(vars(handoff))
         if self.has_replica:
             inner.compress_kv = inner.append_compressed(index, keys[..., : args.head_dim])
             inner.index_k = inner.append_index_keys(index, keys[..., args.head_dim :])
             inner.candidates = _as_mask(candidates, args.candidate_block_size, cache.offset + length)
-        hidden, mix = self.layer(hidden, mix, None, inner)
+        hidden, mix = self.layer(hidden, mix, is_image, inner)
         if args.compress_ratios[index] == 1 and index in args.kv_source_layer_ids and inner.index_k is not None:
             keys = mx.concatenate([inner.compress_kv[:, -length:], inner.index_k[:, -length:]], axis=-1)
         if index == args.candidate_source_layer_id and inner.candidates is not None:

@@ -14,13 +14,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import mlx.core as mx
 from mlx import nn
 
 from meshinfer.engine.mlx.structure import arrays_in
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
+
+if TYPE_CHECKING:
+    from meshinfer.engine.mlx.step_images import StepImages
 
 Handoff = SimpleNamespace
 
@@ -30,6 +33,8 @@ class VlmBlock(nn.Module):
 
     passes = 1
     """How often the layer runs for each token."""
+    images: StepImages | None = None
+    """Set during a step that images change. The first block's input has their features already."""
 
     def __init__(self, layer: Any, *, hands_on: bool = False) -> None:
         super().__init__()

@@ -5,13 +5,15 @@ The tables have 51 billion weights, of which a token needs 16 rows. So they stay
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import mlx.core as mx
 import numpy as np
 from mlx import nn
 
+from meshinfer.engine.mlx.step_images import StepImages
 from meshinfer.engine.mlx.vlm.caches import CacheElements, WrappedCache
 from meshinfer.engine.mlx.vlm.mapped import MappedEmbedding, MappedFiles
 from meshinfer.engine.mlx.vlm.model import Handoff, VlmBlock, VlmModel
@@ -67,7 +69,23 @@ class _Block(VlmBlock):
             self.ngrams.prepare()
         positions = mx.broadcast_to(mx.arange(cache.offset, cache.offset + length), tokens.shape)
         mask = None if self.layer.is_linear or length == 1 else "causal"
-        return (self.layer(hidden, tokens, mask, cache.inner, positions),)
+        with nullcontext() if self.images is None or self.layer.is_linear else self._with_mrope(self.images):
+            return (self.layer(hidden, tokens, mask, cache.inner, positions),)
+
+    @contextmanager
+    def _with_mrope(self, images: StepImages) -> Generator[None]:
+        """Translate places to M-RoPE positions only when they are applied, so that the indexer's cache keeps its shape."""
+        rotary = self.layer.self_attn.rotary_emb
+        apply = rotary.apply_rotary
+
+        def translated(queries: mx.array, keys: mx.array, places: mx.array, **options: Any) -> Any:
+            return apply(queries, keys, images.rope_positions_at(places), **options)
+
+        vars(rotary)["apply_rotary"] = translated
+        try:
+            yield
+        finally:
+            del vars(rotary)["apply_rotary"]
 
 
 class _NgramTables:
