@@ -1,0 +1,88 @@
+"""The inputs of one step, as rows of tokens, and their pooling.
+
+    inputs    a a a a | b b b b | c c c | d d
+    groups    2 × 4             | 1 × 3 | 1 × 2
+
+Linear layers see all rows at once. Attention sees one group at a time, as [inputs, length]. A padded batch is one group: a GPU
+computes some rows in vain sooner than it starts more kernels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain, groupby
+
+import mlx.core as mx
+
+from meshinfer.wire.embeddings import EmbedderInput
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """Inputs that take the same number of rows."""
+
+    start: int
+    length: int
+    lengths: tuple[int, ...]
+    """Of each input, without padding."""
+
+    def of(self, rows: mx.array) -> mx.array:
+        """Its part of an array of all rows: [inputs, length, …]."""
+        count = len(self.lengths)
+        return rows[self.start : self.start + count * self.length].reshape(count, self.length, *rows.shape[1:])
+
+    def is_token(self) -> mx.array | None:
+        """[inputs, length]: false for padding. None if there is none."""
+        return mx.arange(self.length) < mx.array(self.lengths)[:, None] if min(self.lengths) < self.length else None
+
+
+class Batch:
+    """Inputs that are sorted by length, longest first. Padding follows the tokens."""
+
+    def __init__(self, inputs: Sequence[EmbedderInput], *, pads: bool) -> None:
+        self._inputs = inputs
+        self._rows = [len(inputs[0 if pads else index].token_ids) for index in range(len(inputs))]
+        self.groups: list[Group] = []
+        start = 0
+        for length, members in groupby(zip(self._rows, inputs, strict=True), key=lambda pair: pair[0]):
+            self.groups.append(Group(start, length, tuple(len(each.token_ids) for _, each in members)))
+            start += length * len(self.groups[-1].lengths)
+
+    def token_ids(self) -> mx.array:
+        pairs = zip(self._inputs, self._rows, strict=True)
+        return mx.array(list(chain(*((*each.token_ids, *[0] * (rows - len(each.token_ids))) for each, rows in pairs))))
+
+    def positions(self) -> mx.array:
+        return mx.array(list(chain(*map(range, self._rows))))
+
+    def token_types(self) -> mx.array:
+        types: list[int] = []
+        for each, rows in zip(self._inputs, self._rows, strict=True):
+            first = min(each.second_start or rows, rows)
+            types += [0] * first + [1] * (rows - first)
+        return mx.array(types)
+
+    def first_rows(self) -> mx.array:
+        """The index of each input's first token."""
+        return mx.array([group.start + group.length * n for group in self.groups for n in range(len(group.lengths))])
+
+    def pooled(self, states: mx.array, mode: str) -> mx.array:
+        """[inputs, width] from [rows, width]. `mode` is a value of `models.formats.embedders.POOLINGS`."""
+        if mode == "cls":
+            return states[self.first_rows()]
+        if mode == "lasttoken":
+            return states[self.first_rows() + mx.array([len(each.token_ids) - 1 for each in self._inputs])]
+        return mx.concatenate([_reduced(group, group.of(states).astype(mx.float32), mode) for group in self.groups])
+
+
+def _reduced(group: Group, states: mx.array, mode: str) -> mx.array:
+    is_token = group.is_token()
+    if is_token is not None:
+        states = mx.where(is_token[..., None], states, -mx.inf if mode == "max" else 0)
+    if mode == "max":
+        return states.max(axis=1)
+    lengths = mx.array(group.lengths, mx.float32)[:, None]
+    if mode == "weightedmean":
+        return (states * mx.arange(1, group.length + 1)[:, None]).sum(axis=1) / (lengths * (lengths + 1) / 2)
+    return states.sum(axis=1) / (lengths if mode == "mean" else mx.sqrt(lengths))
