@@ -123,8 +123,8 @@ def describe_with_uses(
         max_context_tokens=longest_context(config) or _UNBOUNDED_CONTEXT,
         layers=_layer_cards(model, structure, shares.layers, text, more),
         cut_points=structure.cut_points,
-        embedding=_bytes(shares.first, more),
-        head=_bytes(shares.last, more),
+        embedding=tensor_bytes(shares.first, more),
+        head=tensor_bytes(shares.last, more),
         tied_embeddings=shares.tied,
         activation_elements_per_token=max(
             (sum(math.prod(axis for axis in array.axes if isinstance(axis, int)) for array in b) for b in boundaries),
@@ -133,13 +133,13 @@ def describe_with_uses(
         float_bytes_per_element=2 if BLOCKS in config else structure.float_dtype.size,
         intermediate_size=_visited_width(text),
         attention_heads=_heads(text),
-        every_stage=_bytes(shares.everywhere, more),
-        weight_kind=_kind(model, itertools.chain(*shares.layers)),
+        every_stage=tensor_bytes(shares.everywhere, more),
+        weight_kind=weight_kind(model, itertools.chain(*shares.layers)),
         # Tied models use the embedding as LM head. Otherwise the LM head is by far the largest of the last stage's
         # tensors.
-        head_kind=_kind(model, shares.first if shares.tied or not shares.last else shares.last),
+        head_kind=weight_kind(model, shares.first if shares.tied or not shares.last else shares.last),
         head_flops_per_token=2 * structure.logits_size * hidden,
-        embedding_row=_per(_bytes(shares.first, more), vocabulary),
+        embedding_row=_per(tensor_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
         mtp=_own_head(directory, model),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
@@ -214,7 +214,9 @@ def _own_head(directory: Path, model: nn.Module) -> MtpCard | None:
 
 def _head_card(layers: HeadLayers) -> MtpCard:
     costs = (_cost(entry) for entry in layers.dummy_step(_PROBE_TOKENS)[1])
-    return MtpCard(_bytes(parameters_of(layers.model).values(), {}), sum(cost.per_token for cost in costs if cost))
+    return MtpCard(
+        tensor_bytes(parameters_of(layers.model).values(), {}), sum(cost.per_token for cost in costs if cost)
+    )
 
 
 def _separate_head_card(directory: Path, model_id: ModelId, digest: str) -> ModelCard:
@@ -237,7 +239,7 @@ def _separate_head_card(directory: Path, model_id: ModelId, digest: str) -> Mode
         tied_embeddings=False,
         activation_elements_per_token=0,
         float_bytes_per_element=layers.parts.norm.weight.dtype.size,
-        weight_kind=_kind(layers.model, parameters_of(layers.model).values()),
+        weight_kind=weight_kind(layers.model, parameters_of(layers.model).values()),
         revision=CARD_REVISION,
         mtp=replace(head, separate_for=tuple(name for name, its in FAMILIES.items() if its == family)),
     )
@@ -302,7 +304,8 @@ def _conversions(model: nn.Module) -> dict[int, tuple[int, int]]:
     return floats | {id(layer.weight): (layer.additional_bytes, layer.scale_bytes // 2) for layer in layers}
 
 
-def _bytes(arrays: Iterable[mx.array], conversions: Mapping[int, tuple[int, int]]) -> TensorBytes:
+def tensor_bytes(arrays: Iterable[mx.array], conversions: Mapping[int, tuple[int, int]]) -> TensorBytes:
+    """The size of `arrays`. `conversions` is empty unless they are a GGUF file's."""
     packed = elements = float_bytes = converted = narrowed = 0
     for array in arrays:
         more, less = conversions.get(id(array), (0, 0))
@@ -314,7 +317,7 @@ def _bytes(arrays: Iterable[mx.array], conversions: Mapping[int, tuple[int, int]
     return TensorBytes(packed, elements, float_bytes, converted, narrowed)
 
 
-def _kind(model: nn.Module, arrays: Iterable[mx.array]) -> str:
+def weight_kind(model: nn.Module, arrays: Iterable[mx.array]) -> str:
     """Format of most bytes of `arrays`; "" if there are none. Scales count as part of their quantised weights."""
     packed: dict[int, str] = {}
     for module in model.modules():
@@ -381,7 +384,7 @@ def _layer_cards(
         work = _work(layer, _visited_experts(text), conversions)
         cards.append(
             LayerCard(
-                _bytes(arrays, conversions),
+                tensor_bytes(arrays, conversions),
                 cost.per_token,
                 cost.tokens_limit if cost.per_token else seen.tokens_limit,
                 cost.state,
@@ -473,7 +476,7 @@ def _work(layer: nn.Module, visited: int, conversions: Mapping[int, tuple[int, i
             of_experts += [module[name] for name in ("weight", "scales", "biases", "bias") if name in module]
         else:
             elements += count
-    return _Work(elements, experts, chosen, _per(_bytes(of_experts, conversions), experts))
+    return _Work(elements, experts, chosen, _per(tensor_bytes(of_experts, conversions), experts))
 
 
 def _prefill_elements(model: nn.Module, text: Mapping[str, Any], hidden: int) -> int:

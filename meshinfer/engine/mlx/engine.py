@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.engine.interface import ComputeDevice, Engine, Sampler
+from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
+from meshinfer.models.formats.embedders import embedder_settings
 from meshinfer.models.formats.filenames import CONFIG
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ _FREED_BUFFERS_BYTES = 256 * 1024**2
 this much. More would exceed the memory that the seat was promised."""
 _FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2
 """On a CPU, new buffers cost next to nothing. This is enough for decode steps."""
+_FREED_BUFFERS_BYTES_OF_EMBEDDER = 48 * 1024**2
+"""The arrays of a small encoder's step. With less, each layer takes new pages from the system."""
 
 
 class MlxEngine(Engine):
@@ -63,14 +66,18 @@ class MlxEngine(Engine):
         _prepared()
         from meshinfer.engine.mlx.loader import check_runs
 
-        check_runs(directory)
+        if embedder_settings(directory) is None:
+            check_runs(directory)
 
     def describe(
         self, directory: Path, model_id: ModelId, digest: str = ""
     ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
         _prepared()
         from meshinfer.engine.mlx.describe import describe_with_uses
+        from meshinfer.engine.mlx.embedding.describe import describe_embedder
 
+        if settings := embedder_settings(directory, model_id):
+            return describe_embedder(directory, settings, model_id, digest)
         return describe_with_uses(directory, model_id, digest)
 
     def measure(
@@ -124,6 +131,14 @@ class MlxEngine(Engine):
         self._loaded_bytes = read_memory().active
         self._bound_queued_work(load)
         return stepper
+
+    def load_embedder(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> Embedder:
+        platform = _prepared()
+        from meshinfer.engine.mlx.embedding.embedder import load_embedder
+        from meshinfer.engine.mlx.memory import bound_freed_buffers
+
+        bound_freed_buffers(_FREED_BUFFERS_BYTES_OF_EMBEDDER)
+        return load_embedder(Path(load.model_path), load.placement.model_id, platform, progress, files_pending)
 
     def rebind(self, load: LoadSeat) -> None:
         if self._stepper is not None and self._stepper.draft is not None and not load.placement.draft:

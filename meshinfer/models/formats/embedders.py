@@ -75,7 +75,9 @@ def task_by_name(model_type: str, name: str) -> Literal["", "embed", "rerank"]:
 def first_position(config: Mapping[str, Any]) -> int:
     """The row of the position embeddings for an input's first token."""
     padding = config.get("pad_token_id")
-    return (padding if type(padding) is int and padding >= 0 else 1) + 1 if config["model_type"] in _AFTER_PADDING else 0
+    return (
+        (padding if type(padding) is int and padding >= 0 else 1) + 1 if config["model_type"] in _AFTER_PADDING else 0
+    )
 
 
 def embedder_settings(directory: Path, name: str = "") -> EmbedderSettings | None:

@@ -30,6 +30,7 @@ from meshinfer.models.formats.filenames import (
     TEMPLATES,
     TOKENIZER,
     WEIGHTS_INDEX,
+    flat_name,
     is_pickle,
     is_stored_weights,
     is_text_file,
@@ -134,11 +135,11 @@ def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, 
     files = model_files(directory)
     if not (directory / TOKENIZER).exists():
         remove(staging.files / TOKENIZER)  # of an earlier attempt, since which files may have changed
-    _take_texts([path for path in files if not is_stored_weights(path.name)], staging, watch)
+    _take_texts([path for path in files if not is_stored_weights(stored_name(path))], staging, watch)
     staging.record_trust()
     complete_tokenizer(staging.files, watch)
     for path in files:
-        if is_stored_weights(path.name):
+        if is_stored_weights(stored_name(path)):
             take_file(path, path.name, staging, watch, is_immutable=is_immutable)
 
 
@@ -183,6 +184,7 @@ def note_unused(names: Collection[str], staging: PartialModel) -> None:
         for name in sorted(names)
         if name.endswith((".safetensors", ".gguf", "adapter_model.bin"))
         and not is_weights(name)
+        and flat_name(name) == name  # a Dense layer
         and not name.startswith(("consolidated", "original/", "."))  # the same weights for other programs
         and not (has_adapter(names) and ("adapter" in name))  # the adapter, and checkpoints of its training
     ]

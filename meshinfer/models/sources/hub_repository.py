@@ -28,7 +28,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.digests import sha256_of, verify_download
 from meshinfer.models.disk import require_free
 from meshinfer.models.formats.adapters import ADAPTER_CONFIG
-from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.filenames import CONFIG, flat_name
 from meshinfer.models.formats.safetensors import MAX_HEADER_BYTES
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver, Stopped
 from meshinfer.models.sources.http_download import (
@@ -78,7 +78,7 @@ class HubFile:
 
     @property
     def stored_name(self) -> str:
-        return self.stored_as or self.name
+        return self.stored_as or flat_name(self.name)
 
     @property
     def sha256(self) -> str:

@@ -41,7 +41,9 @@ def describe_embedder(
         vocab_size=network.vocab_size,
         max_context_tokens=settings.max_tokens,
         layers=tuple(
-            LayerCard(tensor_bytes(arrays, {}), 0, flops_per_token=_flops(layer), attention_flops_per_pair=4 * network.width)
+            LayerCard(
+                tensor_bytes(arrays, {}), 0, flops_per_token=_flops(layer), attention_flops_per_pair=4 * network.width
+            )
             for layer, arrays in zip(network.layers, layers, strict=True)
         ),
         cut_points=(),

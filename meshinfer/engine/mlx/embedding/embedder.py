@@ -43,7 +43,9 @@ One that cannot pack needs a padded batch."""
 class MlxEmbedder:
     """A loaded model."""
 
-    def __init__(self, network: Network, dense: Sequence[nn.Module], settings: EmbedderSettings, *, is_cpu: bool) -> None:
+    def __init__(
+        self, network: Network, dense: Sequence[nn.Module], settings: EmbedderSettings, *, is_cpu: bool
+    ) -> None:
         self.vocab_size, self.max_tokens = network.vocab_size, settings.max_tokens
         self.dimensions = dimensions_of(network, settings)
         self._network, self._dense, self._settings = network, dense, settings
@@ -155,7 +157,9 @@ def _load_dense(directory: Path, layer: DenseLayer) -> nn.Module:
     with reporting_misfits(directory, ()):
         tensors: Any = mx.load(str(path))
         linear = nn.Linear(layer.inputs, layer.outputs, bias="linear.bias" in tensors)
-        linear.load_weights([(name.removeprefix("linear."), array.astype(mx.float32)) for name, array in tensors.items()])
+        linear.load_weights(
+            [(name.removeprefix("linear."), array.astype(mx.float32)) for name, array in tensors.items()]
+        )
     read_arrays(directory, list(parameters_of(linear).values()))
     return nn.Sequential(linear, nn.Tanh()) if layer.has_tanh else linear
 
@@ -166,5 +170,7 @@ def _answer_ids(directory: Path, vocab_size: int) -> tuple[int, int]:
     vocabulary: Any = model.get("vocab")
     yes, no = (vocabulary.get(word) if isinstance(vocabulary, dict) else None for word in ("yes", "no"))
     if not (isinstance(yes, int) and isinstance(no, int) and 0 <= min(yes, no) <= max(yes, no) < vocab_size):
-        raise BadInput("this reranker's vocabulary lacks the tokens `yes` and `no`", expected="a model like Qwen3-Reranker")
+        raise BadInput(
+            "this reranker's vocabulary lacks the tokens `yes` and `no`", expected="a model like Qwen3-Reranker"
+        )
     return yes, no

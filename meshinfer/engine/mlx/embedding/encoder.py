@@ -97,7 +97,10 @@ class EncoderConfig:
             and setting("position_embedding_type") not in (None, "absolute"),
             "activation": activation not in _ACTIVATIONS,
             "rotary_emb_fraction": setting("rotary_emb_fraction", default=1) != 1,
-            **{name: setting(name) for name in ("is_decoder", "prenorm", "rotary_emb_interleaved", "moe_every_n_layers")},
+            **{
+                name: setting(name)
+                for name in ("is_decoder", "prenorm", "rotary_emb_interleaved", "moe_every_n_layers")
+            },
         }
         if variant := next((name for name, differs in variants.items() if differs), ""):
             raise BadInput(f"this {model_type} model's {variant} is not implemented", do="choose a GGUF version of it")
@@ -123,7 +126,13 @@ def _rotary(config: Mapping[str, Any], layer: int) -> tuple[float, int]:
     if config["model_type"] == "nomic_bert":
         return config.get("rotary_emb_base") or parameters.get("rope_theta", 1000.0), 0
     is_local = layer % config.get("global_attn_every_n_layers", 3) != 0
-    kind = config["layer_types"][layer] if "layer_types" in config else "sliding_attention" if is_local else "full_attention"
+    kind = (
+        config["layer_types"][layer]
+        if "layer_types" in config
+        else "sliding_attention"
+        if is_local
+        else "full_attention"
+    )
     base = config.get("global_rope_theta", 160_000.0)
     if kind == "full_attention":
         return parameters.get(kind, {}).get("rope_theta", base), 0
@@ -166,7 +175,9 @@ class Layer(nn.Module):
         q, k, v = mx.split(group.of(qkv).swapaxes(1, 2), 3, axis=1)
         depth, length, is_token = q.shape[-1], group.length, group.is_token()
         if self.base:
-            q, k = (mx.fast.rope(each, depth, traditional=False, base=self.base, scale=1.0, offset=0) for each in (q, k))
+            q, k = (
+                mx.fast.rope(each, depth, traditional=False, base=self.base, scale=1.0, offset=0) for each in (q, k)
+            )
         if is_token is None and bias is None and length <= (self.window or _QUERY_TOKENS):
             mixed = mx.fast.scaled_dot_product_attention(q, k, v, scale=depth**-0.5)
             return mixed.swapaxes(1, 2).reshape(-1, self.config.width)
@@ -216,7 +227,12 @@ class Encoder(nn.Module):
     def __init__(self, config: EncoderConfig, *, has_head: bool) -> None:
         super().__init__()
         self.config, width = config, config.width
-        self.width, self.inner_width, self.heads, self.vocab_size = width, config.inner_width, config.heads, config.vocab_size
+        self.width, self.inner_width, self.heads, self.vocab_size = (
+            width,
+            config.inner_width,
+            config.heads,
+            config.vocab_size,
+        )
         self.words = nn.Embedding(config.vocab_size, width)
         self.positions = None if config.rotary else nn.Embedding(config.positions, width)
         self.types = nn.Embedding(config.token_types, width) if config.token_types else None
@@ -270,7 +286,9 @@ def _buckets(length: int) -> mx.array:
     def bucket(ahead: int) -> int:
         far = abs(ahead)
         if far >= exact:
-            far = min(half - 1, exact + int(math.log2(far / exact) / math.log2(_MPNET_DISTANCE / exact) * (half - exact)))
+            far = min(
+                half - 1, exact + int(math.log2(far / exact) / math.log2(_MPNET_DISTANCE / exact) * (half - exact))
+            )
         return far + (half if ahead > 0 else 0)
 
     by_distance = mx.array([bucket(ahead) for ahead in range(1 - length, length)])
