@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
 from meshinfer.base.units import MIB
 from meshinfer.engine.cpu_sampling import NumpySampler
-from meshinfer.engine.interface import ComputeDevice, Engine, Sampler
+from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.llama.cuts import layer_count
 from meshinfer.engine.llama.describe import check_runs, describe
 from meshinfer.system.cpu import cpu_timer, thread_count
@@ -88,6 +88,17 @@ class LlamaEngine(Engine):
         if load.draft_path and not load.placement.mtp:
             stage.draft = _load_draft(load, layers, progress)
         return stage
+
+    def load_embedder(
+        self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
+    ) -> Embedder:
+        from meshinfer.engine.llama.embedder import LlamaEmbedder
+        from meshinfer.engine.llama.layer_range import load_range
+
+        seat, directory = load.placement.seats[load.seat_index], Path(load.model_path)
+        return LlamaEmbedder(
+            load_range(directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending)
+        )
 
     def rebind(self, load: LoadSeat) -> None:
         if self._stage is not None:

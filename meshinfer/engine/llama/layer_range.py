@@ -279,7 +279,7 @@ class RangeContext:
             and not lc.llama_model_is_recurrent(layers.model)
             and layers.header.architecture not in _IN_SEQUENCE_ORDER
         )
-        self._batch = _Batch(self._most_tokens)
+        self._batch = TokenBatch(self._most_tokens)
         self._vocab_size, self._input_width = layers.vocab_size, layers.input_width
         self._result_width = layers.output_width or layers.vocab_size
         self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
@@ -370,7 +370,7 @@ class RangeContext:
         rows[:] = np.frombuffer(logits, np.float32).reshape(-1, self._padded_vocab_size)[first:, : self._vocab_size]
 
 
-class _Batch:
+class TokenBatch:
     """A `llama_batch` that is filled from lists. After a step, the processor's caches are cold, and each NumPy call takes 10 µs."""
 
     def __init__(self, most_tokens: int) -> None:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from enum import IntEnum
 from pathlib import Path
 from typing import Literal
 
+from meshinfer.models.formats.embedders import task_by_name
 from meshinfer.models.formats.gguf import GGML_TYPES, GgufHeader
 
 Verdict = Literal["splits", "whole", "differs", "untested", "fails"]
@@ -26,12 +28,17 @@ VERDICTS: Mapping[str, Verdict] = json.loads(VERDICTS_FILE.read_bytes())
 LLAMA_ARCHITECTURES = frozenset(name for name, verdict in VERDICTS.items() if verdict != "fails")
 """The architectures of text generators that llama.cpp runs."""
 
-_EMBEDDER, _CLASSIFIER = "an embedding model", "a classifier"
+GGUF_ENCODERS = frozenset({
+    "bert", "eurobert", "gemma-embedding", "gemma-embedding2", "jina-bert-v2", "jina-bert-v3", "modern-bert", "neo-bert",
+    "nomic-bert", "nomic-bert-moe",
+})  # fmt: skip
+"""The architectures of embedders without a KV cache."""
+GGUF_EMBEDDERS = GGUF_ENCODERS | {"llama-embed"}
+
+_CLASSIFIER = "a classifier"
 NOT_TEXT = {
     name: kind
     for kind, names in {
-        _EMBEDDER: "bert eurobert gemma-embedding gemma-embedding2 jina-bert-v2 jina-bert-v3 llama-embed modern-bert "
-        "neo-bert nomic-bert nomic-bert-moe",
         _CLASSIFIER: "clef vllm-decision2",
         "a text encoder": "t5encoder",
         "an encoder-decoder model": "t5",
@@ -44,20 +51,40 @@ NOT_TEXT = {
     for name in names.split()
 }
 """What the models of other architectures are."""
-_POOLING = {1: _EMBEDDER, 2: _EMBEDDER, 3: _EMBEDDER, 4: "a reranker"}
 _FILE_TYPES = {"adapter": "a LoRA adapter", "imatrix": "an importance matrix", "mmproj": NOT_TEXT["clip"]}
+
+
+class Pooling(IntEnum):
+    """llama.cpp's `pooling_type`."""
+
+    MEAN = 1
+    CLS = 2
+    LAST = 3
+    RANK = 4
+
+
+def gguf_pooling(header: GgufHeader) -> Pooling | None:
+    """How an embedder's tokens become one result; None for a model that generates text."""
+    is_embedder = header.architecture in GGUF_EMBEDDERS
+    if is_embedder and not {"cls.weight", "cls.output.weight"}.isdisjoint(header.shapes):
+        return Pooling.RANK
+    if (named := header.get("pooling_type")) in tuple(Pooling):
+        return Pooling(named)
+    if task_by_name(header.architecture, str(header.metadata.get("general.name"))) == "embed":
+        return Pooling.LAST  # the first conversions of Qwen3-Embedding name no pooling
+    return Pooling.MEAN if is_embedder else None
 
 
 def llama_refusal(header: GgufHeader) -> str:
     """Why llama.cpp cannot serve this model, as the predicate of a sentence about it ("is …"); empty if it can."""
     name = header.architecture
     if kind := _other_kind(header):
-        return f"is {kind}, and meshinfer serves only autoregressive language models"
+        return f"is {kind}, and meshinfer serves only language models, embedding models and rerankers"
     if not name:
         return "names no architecture, so it is not a language model that meshinfer can serve"
-    if name not in VERDICTS:
+    if name not in VERDICTS and name not in GGUF_EMBEDDERS:
         return f"has the architecture {name[:64]!r}, which this version of meshinfer does not know"
-    if name not in LLAMA_ARCHITECTURES:
+    if VERDICTS.get(name) == "fails":
         return f"has the architecture {name!r}, which this version of llama.cpp cannot run"
     for tensor, number in header.tensor_types.items():
         if number not in GGML_TYPES:
@@ -66,14 +93,24 @@ def llama_refusal(header: GgufHeader) -> str:
 
 
 def _other_kind(header: GgufHeader) -> str:
-    """What the file is if it generates no text. Embedders and rerankers may have the architecture of a generator."""
+    """What the file is if it is neither a text generator nor an embedder."""
     if kind := _FILE_TYPES.get(str(header.metadata.get("general.type"))) or NOT_TEXT.get(header.architecture):
         return kind
-    if isinstance(pooling := header.get("pooling_type"), int) and pooling in _POOLING:
-        return _POOLING[pooling]
+    if pooling := gguf_pooling(header):
+        return _unusable_head(header) if pooling is Pooling.RANK else ""
     if header.get("attention.causal") is False:
         return _CLASSIFIER if header.get("decision.block_count") else "a text encoder"
     has_first_layer = any(name.startswith("blk.0.") for name in header.shapes)
     if not has_first_layer and any(".nextn." in name for name in header.shapes):
         return NOT_TEXT["dflash"]
     return ""
+
+
+def _unusable_head(header: GgufHeader) -> str:
+    head = header.shapes.get("cls.output.weight") or header.shapes.get("cls.weight")
+    if not head:
+        return "a reranker without its classification head"
+    if header.architecture == "bert" and "cls.weight" not in header.shapes:
+        return "a BERT reranker whose pooler was dropped by the conversion to GGUF"
+    labels = head[0] if len(head) > 1 else 1
+    return _CLASSIFIER if labels != (2 if header.architecture.startswith("qwen3") else 1) else ""

@@ -16,7 +16,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import parse_model_id
 from meshinfer.models.formats.extras import VLM_FAMILIES
 from meshinfer.models.formats.filenames import is_weights
-from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES, NOT_TEXT
+from meshinfer.models.formats.gguf_architectures import GGUF_EMBEDDERS, LLAMA_ARCHITECTURES, NOT_TEXT
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer.models.formats.mtp import SEPARATE_HEADS
 from meshinfer.models.formats.runnable import is_supported
@@ -116,7 +116,7 @@ def _type_problem(model: ModelInfo) -> str:
     if architecture in NOT_TEXT and architecture != "clip":  # the summary may be that of a model's image projector
         return f"it is {NOT_TEXT[architecture]}"
     if architecture:
-        is_known = architecture in LLAMA_ARCHITECTURES or architecture == "clip"
+        is_known = architecture in LLAMA_ARCHITECTURES | GGUF_EMBEDDERS or architecture == "clip"
         return "" if is_known else f"GGUF files of the architecture {architecture} are not supported"
     # A pull offers the extra that a type needs.
     runs = not model_type or is_supported(SEPARATE_HEADS.get(model_type, model_type)) or model_type in VLM_FAMILIES

@@ -1,0 +1,59 @@
+"""The card of a GGUF model that is an embedder, and the sizes of its context. Needs no llama.cpp."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from meshinfer.models.formats.embedders import MAX_INPUT_TOKENS
+from meshinfer.models.formats.gguf import GgufHeader
+from meshinfer.models.formats.gguf_architectures import GGUF_ENCODERS, Pooling, gguf_pooling
+from meshinfer.planning.model_card import EmbedderCard, EngineCard, ModelCard
+from meshinfer.topology.placement import LLAMA_ENGINE
+
+STEP_TOKENS = 256
+"""Short inputs share a step up to this size. An encoder computes attention between all its tokens, and then masks most."""
+_CHUNK_TOKENS = 512
+
+
+def max_tokens(header: GgufHeader) -> int:
+    """Of one input. More than it has position embeddings would abort llama.cpp."""
+    positions = header.shapes.get("position_embd.weight", (MAX_INPUT_TOKENS,))[0]
+    return min(header.get("context_length"), positions, MAX_INPUT_TOKENS)
+
+
+def graph_tokens(header: GgufHeader) -> int:
+    """The most that one graph computes. An input can be cut into chunks only if its last token has the whole result."""
+    is_causal = header.architecture not in GGUF_ENCODERS and header.get("attention.causal") is not False
+    if is_causal and gguf_pooling(header) in (Pooling.LAST, Pooling.RANK):
+        return _CHUNK_TOKENS
+    return max(STEP_TOKENS, max_tokens(header))
+
+
+def as_embedder(card: ModelCard, header: GgufHeader) -> ModelCard:
+    """`card` if the model generates text. Otherwise without cut points, and with its KV cache in the working memory."""
+    if (pooling := gguf_pooling(header)) is None:
+        return card
+    longest, tokens = max_tokens(header), graph_tokens(header)
+    cached = 0 if header.architecture in GGUF_ENCODERS else max(STEP_TOKENS, longest)
+    cache_bytes = 2 * cached * sum(layer.kv_elements_per_token for layer in card.layers)
+    mask_bytes = 6 * tokens * max(tokens, cached)  # in 32 and in 16 bits
+    step_bytes = 4 * tokens * (3 * card.intermediate_size + 12 * card.hidden_size)
+    is_reranker = pooling is Pooling.RANK
+    width = header.shapes.get("dense_3.weight") or header.shapes.get("dense_2.weight") or (card.hidden_size,)
+    return replace(
+        card,
+        max_context_tokens=longest,
+        layers=tuple(replace(each, kv_elements_per_token=0, kv_tokens_limit=0) for each in card.layers),
+        cut_points=(),
+        tied_embeddings=False,
+        activation_elements_per_token=0,
+        head_flops_per_token=0,
+        can_speculate=False,
+        engines=(EngineCard(LLAMA_ENGINE, (), "it is an embedder"),),
+        embedder=EmbedderCard(
+            "rerank" if is_reranker else "embed",
+            1 if is_reranker else width[0],
+            is_normalised=not is_reranker,  # a GGUF file does not say; llama.cpp's server and Ollama normalise
+            working_bytes=cache_bytes + mask_bytes + step_bytes,
+        ),
+    )
