@@ -20,7 +20,7 @@ from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.filenames import CONFIG, PROJECTOR, is_stored_weights
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
-from meshinfer.models.formats.gguf_architectures import llama_refusal
+from meshinfer.models.formats.gguf_architectures import gguf_pooling, llama_refusal
 from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config, mlx_refusal
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
@@ -45,7 +45,7 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
         )
     if refusal := llama_refusal(header):
         raise BadInput(f"{files[0].name} {refusal}", do="choose another model")
-    needs_llama = bool(mlx_refusal(header))
+    needs_llama = bool(mlx_refusal(header) or gguf_pooling(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
     notes = write_text_files(header, directory)
     write_json(directory / CONFIG, _llama_config(card) if needs_llama else mlx_config(header))

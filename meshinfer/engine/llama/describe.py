@@ -17,6 +17,7 @@ from pathlib import Path
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.llama import cuts
+from meshinfer.engine.llama.embedder_card import as_embedder
 from meshinfer.engine.llama.layer_shapes import (
     LayerCaches,
     has_cache_per_sequence,
@@ -141,7 +142,7 @@ def card_of(header: GgufHeader, model_id: ModelId, digest: str) -> ModelCard:
     """The card of a model that llama.cpp can serve. Raises CorruptModel if the header lacks what every model has."""
     _check_complete(header, model_id)
     try:
-        return _card(header, model_id, digest)
+        return as_embedder(_card(header, model_id, digest), header)
     except (TypeError, IndexError) as error:  # an array where a number belongs, or one that is too short
         raise CorruptModel(
             f"{model_id} has invalid metadata: {error}", do="take another GGUF file of the model"

@@ -62,10 +62,14 @@ class LlamaEmbedder:
 
     def embed(self, inputs: Sequence[EmbedderInput]) -> bytes:
         rows = np.empty((len(inputs), self._width), "<f4")
-        for step in plan_steps([len(each.token_ids) for each in inputs], STEP_TOKENS, pads=False, most_inputs=_SEQUENCES):
+        for step in plan_steps(
+            [len(each.token_ids) for each in inputs], STEP_TOKENS, pads=False, most_inputs=_SEQUENCES
+        ):
             self._compute([inputs[index] for index in step])
             for sequence, index in enumerate(step):
-                rows[index] = np.ctypeslib.as_array(lc.llama_get_embeddings_seq(self._context, sequence), (self._width,))
+                rows[index] = np.ctypeslib.as_array(
+                    lc.llama_get_embeddings_seq(self._context, sequence), (self._width,)
+                )
         if self._pooling is not Pooling.RANK:
             return (rows / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), _LEAST)).tobytes()
         if self._width == 2 and self._layers.header.architecture.startswith("qwen3"):  # the probabilities of yes and no

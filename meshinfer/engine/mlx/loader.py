@@ -164,12 +164,12 @@ def load_seat(
                 number, lambda there, done=loaded, size=size: progress(done + int(there * size), total, size)
             )
         # Files first: macOS kills a command buffer that waits about 5 s, as for a slow disk.
-        _read(directory, sources.pop(0))
-        _read(directory, arrays)
+        read_arrays(directory, sources.pop(0))
+        read_arrays(directory, arrays)
         wire_weights()
         loaded += size
         progress(loaded, total, following)
-    _read(directory, rope)
+    read_arrays(directory, rope)
     stage.kv_format = kv_format
     if not computes_float32:
         _warm_up(stage, lambda: progress(total, total, 0))
@@ -278,7 +278,7 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def _build(directory: Path, weights: Collection[str]) -> tuple[nn.Module, dict[str, Any]]:
-    with _reporting_misfits(directory, weights), directory_with(directory, set(weights) - {STORED_ADAPTER}) as chosen:
+    with reporting_misfits(directory, weights), directory_with(directory, set(weights) - {STORED_ADAPTER}) as chosen:
         return _load(directory, chosen, strict=True)
 
 
@@ -287,7 +287,7 @@ def _build_from_gguf(directory: Path, files: Sequence[Path], config: dict[str, A
     architecture = architecture_of(header.metadata)
     if (refusal := mlx_refusal(header)) or architecture is None:
         raise BadInput(refusal, do="load it with `--engine llama`")
-    with _reporting_misfits(directory, ()):
+    with reporting_misfits(directory, ()):
         build, arguments_class = model_classes(config)
         model = build(arguments_class.from_dict(config))
         set_weights(model, architecture, gguf_tensors(header))
@@ -295,7 +295,8 @@ def _build_from_gguf(directory: Path, files: Sequence[Path], config: dict[str, A
 
 
 @contextmanager
-def _reporting_misfits(directory: Path, weights: Collection[str]) -> Generator[None]:
+def reporting_misfits(directory: Path, weights: Collection[str]) -> Generator[None]:
+    """Raise CorruptModel if a model cannot be built from the files `weights`."""
     try:
         yield
     except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError) as error:
@@ -387,7 +388,7 @@ def _sources(as_stored: Mapping[FileTensor, mx.array], groups: list[list[mx.arra
     return [[as_stored[tensor] for tensor in sorted(behind)] for behind in tensors_behind(as_stored, computed)]
 
 
-def _read(directory: Path, arrays: list[mx.array]) -> None:
+def read_arrays(directory: Path, arrays: list[mx.array]) -> None:
     try:
         mx.eval(arrays)
     except RuntimeError as error:

@@ -23,6 +23,8 @@ PROJECTOR = "mmproj.gguf"
 """The vision encoder of a GGUF model (`models.formats.projector`)."""
 WEIGHTS_INDEX = "model.safetensors.index.json"
 MANIFEST = "meshinfer.json"
+MODULES = "modules.json"
+"""The steps of an embedding model (`models.formats.embedders`)."""
 
 # Files that meshinfer adds to a model's directory. None has the name of a model file, so none is ever copied with a model.
 TENSOR_USES = "tensor-uses"
@@ -57,6 +59,8 @@ _TEXT_KINDS = (
     f"{TEMPLATES}/*.jinja",
     "tokenizer*",
     "vocab.*",
+    "sentence_bert_config.json",
+    "config_sentence_transformers.json",
     "merges.txt",
     "*.tiktoken",
     "tiktoken.model",
@@ -71,6 +75,8 @@ KINDS = (
 )  # fmt: skip
 """What mlx-lm fetches of a repository, except Python code."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+=@,() -]{0,127}")
+_MODULE_FILE = re.compile(r"(\d\d?_(?:Pooling|Dense))/(config\.json|model\.safetensors)")
+_DENSE_WEIGHTS = "[0-9]*_Dense.model.safetensors"
 SHARD = re.compile(r"(.+?)-(\d+)-of-(\d+)\.(safetensors|gguf)")
 """One file of a numbered set."""
 _GGUF_WEIGHTS = re.compile(r"model(-\d{5}-of-\d{5})?\.gguf")
@@ -96,7 +102,7 @@ def is_model_file(name: str) -> bool:
     return (
         _NAME.fullmatch(name) is not None
         and name.casefold() != MANIFEST
-        and any(fnmatchcase(name, kind) for kind in (*KINDS, GGUF_VOCABULARY))
+        and any(fnmatchcase(name, kind) for kind in (*KINDS, _DENSE_WEIGHTS, GGUF_VOCABULARY))
     )
 
 
@@ -110,9 +116,15 @@ def is_text_file(name: str) -> bool:
     return is_model_file(name) and any(fnmatchcase(name, kind) for kind in _TEXT_KINDS)
 
 
+def flat_name(name: str) -> str:
+    """The name in the store of a repository's file. An embedding model's `1_Pooling/config.json` becomes `1_Pooling.config.json`."""
+    return name.replace("/", ".") if _MODULE_FILE.fullmatch(name) else name
+
+
 def stored_name(path: Path) -> str:
     """The name of a model's file relative to the model's directory."""
-    return f"{TEMPLATES}/{path.name}" if path.parent.name == TEMPLATES else path.name
+    name = f"{path.parent.name}/{path.name}"
+    return flat_name(name) if path.parent.name == TEMPLATES or _MODULE_FILE.fullmatch(name) else path.name
 
 
 def is_weights(name: str) -> bool:

@@ -16,6 +16,7 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.embedders import ENCODERS
 from meshinfer.models.formats.extras import check_extra, needed_extra
 from meshinfer.models.formats.filenames import (
     CONFIG,
@@ -118,14 +119,15 @@ def check_config(
 
 
 def is_supported(model_type: str) -> bool:
-    """Whether the installed mlx-lm has this architecture. Reads mlx-lm's files, because importing it would load MLX."""
+    """Whether the installed mlx-lm or our encoder has this architecture. Reads mlx-lm's files, because importing it would load MLX."""
     module = "llama" if model_type in IDEFICS_TYPES else _remapped().get(model_type, model_type)
-    return _MODEL_TYPE.fullmatch(module) is not None and _is_architecture(module)
+    return model_type in ENCODERS or (_MODEL_TYPE.fullmatch(module) is not None and _is_architecture(module))
 
 
 def named_files(directory: Path) -> list[Path]:
     """The files of a directory that can belong to a model by their names, sorted by name. Code only if it is needed."""
     paths = [*directory.iterdir(), *(directory / TEMPLATES).glob("*.jinja")]
+    paths += (path for path in directory.glob("[0-9]*_*/*") if stored_name(path) != path.name)  # of embedding models
     files = [path for path in paths if is_model_file(stored_name(path)) and path.is_file()]
     if gguf := stored_gguf(directory):
         files += [*gguf, *directory.glob(PROJECTOR)]
@@ -141,7 +143,7 @@ def model_files(directory: Path) -> list[Path]:
     if stored_gguf(directory):
         return named_files(directory)
     weights = find_weight_files(directory).all
-    return [path for path in named_files(directory) if path.name in weights or not is_weights(path.name)]
+    return [path for path in named_files(directory) if path.name in weights or not is_weights(stored_name(path))]
 
 
 @cache

@@ -32,9 +32,11 @@ from meshinfer.models.formats.adapters import (
     read_adapter,
 )
 from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.embedders import ENCODERS, embedder_settings
 from meshinfer.models.formats.filenames import (
     CONFIG,
     KINDS,
+    MODULES,
     PROJECTOR,
     TOKENIZER,
     WEIGHTS_INDEX,
@@ -110,7 +112,7 @@ class HubSource:
         files = gguf_files(self._listed, self.repository) or [
             file
             for file in self._listed
-            if is_model_file(file.name) or is_code(file.name) or file.name in ADAPTER_FILES
+            if is_model_file(file.stored_name) or is_code(file.name) or file.name in ADAPTER_FILES
         ]
         if self._revision == MAIN:  # a mirror that names no revision
             files = repository.measure(MAIN, files, watch)
@@ -153,7 +155,7 @@ class HubSource:
             take_adapter(adapter, None, staging, watch)
             self._files = tuple(file for file in files if file.name not in (CONFIG, WEIGHTS_INDEX))
         note_unused(names, staging)
-        return {file.name: file.sha256 for file in self._files if file.sha256}
+        return {file.stored_name: file.sha256 for file in self._files if file.sha256}
 
     def share(self, directory: Path) -> None:
         """Link the stored model's verified weights into the hub's cache, where other programs find them.
@@ -286,8 +288,17 @@ def prepare(
             engine_jobs.check_runs(staging.files, watch)
     weights = weight_files_by_name(names, read_weight_map(staging.files))
     files = [
-        file for file in listed if is_model_file(file.name) and (file.name in weights or not is_weights(file.name))
+        file
+        for file in listed
+        if is_model_file(file.stored_name) and (file.name in weights or not is_weights(file.name))
     ]
+    if MODULES in names or config["model_type"] in ENCODERS:
+        settings = [
+            file for file in files if file.name == MODULES or file.name.endswith((CONFIG, "_transformers.json"))
+        ]
+        repository.fetch(revision, settings, staging, watch)
+        with _discarded_if_refused(staging):
+            embedder_settings(staging.files, repository.name)
     if TOKENIZER not in names:
         repository.fetch(revision, [file for file in files if not is_weights(file.name)], staging, watch)
         fetch_code()

@@ -25,7 +25,7 @@ class Decoder(nn.Module):
         self.score = nn.Linear(self.width, 1, bias=False) if head == "classifier" else None
         self.lm_head = nn.Embedding(self.vocab_size, self.width) if head == "yes_no" else None
         """Only two rows are needed, so it is a table. None if it is tied."""
-        self.answer_ids = (0, 0) if head == "yes_no" else None
+        self.answer_ids: tuple[int, int] | None = (0, 0) if head == "yes_no" else None
         """The tokens for yes and no. They are set when the model is loaded."""
         self._is_bidirectional = config["model_type"] == "gemma3_text" and config.get("use_bidirectional_attention")
 

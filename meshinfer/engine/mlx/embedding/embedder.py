@@ -121,7 +121,11 @@ def open_network(directory: Path, settings: EmbedderSettings) -> Network:
         if config["model_type"] in ENCODERS:
             return partial(Encoder, has_head=bool(settings.head)), EncoderConfig
         model_class, arguments_class = _get_classes(config)
-        return lambda arguments: Decoder(model_class(arguments), config, settings.head), arguments_class
+
+        def build(arguments: Any) -> Decoder:
+            return Decoder(model_class(arguments), config, settings.head)
+
+        return build, arguments_class
 
     if ADAPTER in read_json(directory / CONFIG):
         raise BadInput("an adapter cannot be applied to an embedding model", do="merge it into the weights first")
