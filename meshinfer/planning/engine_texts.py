@@ -93,6 +93,8 @@ def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes
 def cannot_read_gguf(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
     """These nodes run an earlier release."""
     old = [node.node_id for node in nodes]
+    if card.embedder:
+        return f"{names(topology, old)} cannot run embedding models and rerankers. Update meshinfer there."
     model_id = card.model_id if card.engines or card.draft is None else card.draft.model_id
     return f"{names(topology, old)} cannot read the GGUF files of {model_id}. Update meshinfer there."
 

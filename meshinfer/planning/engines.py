@@ -23,6 +23,8 @@ def engines_of(card: ModelCard) -> Engines:
 
 def can_read(node: NodeCard, card: ModelCard) -> bool:
     """Whether the node's release knows the files of the model and its draft model. It does if the node has stored them."""
+    if card.embedder:
+        return node.runs_embedders
     if node.reads_gguf:
         return True
     stored = {held.digest for held in node.models}

@@ -12,12 +12,19 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
 from meshinfer.base.units import MIB
-from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, STATE_ELEMENT_BYTES, LayerCard, ModelCard, TensorBytes
+from meshinfer.planning.model_card import (
+    CACHE_BLOCK_TOKENS,
+    STATE_ELEMENT_BYTES,
+    EmbedderCard,
+    LayerCard,
+    ModelCard,
+    TensorBytes,
+)
 from meshinfer.planning.plan import PoolMemory, SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
@@ -218,6 +225,9 @@ class LlamaNeeds:
         def device(device_id: str) -> Device:
             return devices.get(device_id) or Device(device_id, device_id, "", 0, shares_ram=False, pool=device_id)
 
+        if self.card.embedder:
+            gpus = [device(each.device_id) for each in offload.gpus[:1]]
+            return self._embedder_by_device(self.card.embedder, devices.get(CPU_DEVICE), gpus)
         first, kept = end - offload.gpu_layers, start + max(offload.cpu_expert_layers, offload.disk_expert_layers)
         has_cpu_work = max(first, kept) > start
         found = (
@@ -232,6 +242,19 @@ class LlamaNeeds:
             found.append((gpu, replace(more, weights=weights, cache=more.cache + cache)))
             first = last
         return found
+
+    def _embedder_by_device(
+        self, embedder: EmbedderCard, cpu: Device | None, gpus: Sequence[Device]
+    ) -> list[tuple[Device, DeviceBytes]]:
+        """An embedder is on one device. Its embedding stays in the RAM."""
+        card = self.card
+        whole = DeviceBytes(card.weight_bytes(0, card.layer_count, ARITHMETIC), activations=embedder.working_bytes)
+        if not gpus:
+            return [(cpu or Device(CPU_DEVICE, "", "", 0, shares_ram=True, pool=CPU_DEVICE), whole)]
+        (gpu,), embedding = gpus, _stored(card.embedding)
+        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
+        in_ram = [(cpu, DeviceBytes(embedding))] if cpu else []
+        return [*in_ram, (gpu, replace(whole, weights=whole.weights - embedding, overhead=context))]
 
     def seat_memory(self, start: int, end: int, offload: Offload, node: NodeCard) -> SeatMemory:
         """See `memory.seat_memory`."""

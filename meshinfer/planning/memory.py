@@ -84,6 +84,9 @@ def seat_memory(
     arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
     card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
+    if card.embedder:
+        sizes = weights, 0, card.embedder.working_bytes, node.runner_overhead_bytes, node.memory_free_bytes
+        return SeatMemory(node.node_id, *sizes, kv_format=placement.kv_format)
     draft_weights, draft_cache = draft_bytes(card, placement.context_tokens, arithmetic) if seat.start == 0 else (0, 0)
     has_head = placement.mtp and seat.end == card.layer_count
     head_weights, head_cache = mtp_bytes(card, seat.start, arithmetic) if has_head else (0, 0)

@@ -17,7 +17,7 @@ from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, can_read, engin
 from meshinfer.planning.groups import same_floats
 from meshinfer.planning.llama_memory import LlamaNeeds
 from meshinfer.planning.measured import link_rates, node_rates
-from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision
 from meshinfer.planning.mtp import with_head
 from meshinfer.planning.objective import ObjectiveTerms, slowest_link_pair
@@ -78,6 +78,9 @@ def validate_placement(
     without = [node for node in nodes if not holds(node, card)]
     if without and (not may_fetch or missing_layers(topology.nodes, card)):
         return refuse("model", preview_texts.without_files(topology, card, without))
+    placement = replace(placement, embedder=card.embedder is not None)
+    if placement.embedder:
+        return _validate_embedder(placement, topology, card)
     if why := _illegal_cut(card, placement):
         return refuse("cut", why)
     degrees = {seat.ranks for seat in placement.seats if seat.ranks > 1}
@@ -111,6 +114,27 @@ def validate_placement(
         return replace(refuse("build", why, memory), prediction=prediction)
     found = plan_from(topology, placement, memory, prediction, "requested placement")
     return _with_disk_cost(found, topology, card, workload, prefill_chunk_tokens)
+
+
+def _validate_embedder(placement: Placement, topology: Topology, card: ModelCard) -> Plan | Refusal:
+    seat = placement.seats[0]
+    is_on_one_device = seat.offload in {Offload(), Offload(seat.offload.gpus[:1])}
+    is_whole = len(placement.seats) == 1 and is_on_one_device and seat.offload.gpu_layers in {0, seat.layers}
+    if not is_whole or (placement.strategy, placement.channel, placement.draft) != ("pipeline", DIRECT, ""):
+        why = f"{card.model_id} runs whole on one device, without a draft model. Use a placement from a new preview."
+        return preview_texts.refusal("cut", why, placement.node_ids)
+    memory = seat_memory(card, placement, 0, topology.by_id[seat.node_id], PREFILL_CHUNK_TOKENS)
+    if memory.shortfall_bytes:
+        return preview_texts.embedder_too_large(topology, card, [memory])
+    return embedder_plan(topology, card, replace(placement, mtp=False, vision=False), memory)
+
+
+def embedder_plan(topology: Topology, card: ModelCard, placement: Placement, memory: SeatMemory) -> Plan:
+    """The plan for an embedder that fits. Its objective is the prefill time of a typical input."""
+    tokens = min(Workload().prompt_tokens, placement.context_tokens)
+    prediction = predict_placement(placement, topology, card, Workload(tokens + 1, 1, tokens, 1))
+    prediction = replace(prediction, objective_seconds=prediction.ttft_seconds)
+    return replace(plan_from(topology, placement, (memory,), prediction, "requested placement"), binds="")
 
 
 def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> list[Refusal]:

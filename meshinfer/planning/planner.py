@@ -20,6 +20,7 @@ use of memory. Further rules:
 - The last stage leaves room for the model's MTP head under the same conditions, if that takes no further node.
 - The same holds for the vision encoder on the first stage, unless the workload has images (`vision`).
 - MLX runs every seat, unless J falls by more than `cost.HYSTERESIS` with llama.cpp (`engine_choice`, `seat_choice`).
+- An embedding model or reranker runs whole on the fastest device that holds it (`embedders`).
 - Experts stay on the disk only if the operator allows it and the model does not fit otherwise.
 - Groups are compared over direct channels and, between nodes that allow it, over MLX's ring.
 - Memory that a node's card reports as promised counts as used. To repair or replace an instance, the caller passes a
@@ -44,6 +45,7 @@ from typing import get_args
 from meshinfer.planning import engine_texts, preview_texts, vision
 from meshinfer.planning.all_reduce import can_add_up
 from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.embedders import plan_embedder
 from meshinfer.planning.engine_choice import best_engines, with_advice, with_disk_advice
 from meshinfer.planning.engines import MLX_ALONE, Engines, combinations, engines_of, engines_on, on_engines
 from meshinfer.planning.groups import groups
@@ -110,7 +112,7 @@ def plan(
     """
     if card.is_separate_head:
         return Preview((), (preview_texts.refusal("model", preview_texts.only_a_head(card)),))
-    if too_long := context_too_long(card, workload.context_tokens):
+    if not card.embedder and (too_long := context_too_long(card, workload.context_tokens)):
         longest = replace(workload, context_tokens=card.max_context_tokens)
         instead = plan(
             topology, card, longest, constraints, may_fetch=may_fetch, prefill_chunk_tokens=prefill_chunk_tokens
@@ -121,6 +123,8 @@ def plan(
         )
     if missing := missing_layers(topology.nodes, card):
         return Preview((), (preview_texts.refusal("model", preview_texts.nobody_holds(card, topology, missing)),))
+    if card.embedder:
+        return _for_embedder(_limited(topology, constraints), card, constraints, may_fetch, running)
     if constraints.activations in {"auto", "bf16", "int8"} and (exact_only := exact_only_nodes(topology)):
         if constraints.activations != "auto":
             return Preview((), (preview_texts.refusal("build", exact_only),))
@@ -143,6 +147,16 @@ def plan(
         return on_disk
     allowed = _allowed(topology, constraints)
     return with_disk_advice(in_memory, topology, allowed, card, workload, constraints, prefill_chunk_tokens)
+
+
+def _for_embedder(
+    topology: Topology, card: ModelCard, constraints: Constraints, may_fetch: bool, running: Placement | None
+) -> Preview:
+    engines = tuple(engine for engine in engines_of(card) if constraints.engine in {"", engine})
+    if not engines:
+        return Preview((), (preview_texts.refusal("engine", engine_texts.no_engine(card, constraints.engine)),))
+    nodes, refusals = _eligible(topology, card, constraints, may_fetch, engines)
+    return plan_embedder(topology, card, constraints, nodes, refusals, running)
 
 
 def _with_encoder_if_worth_it(

@@ -472,6 +472,17 @@ def cannot_be_cut(
     )
 
 
+def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory]) -> Refusal:
+    """Refusal of an embedder that fits on no node. `alone` has its memory on each node, the least shortfall first."""
+    seat = alone[0]
+    text = (
+        f"{card.model_id} runs whole on one node, and needs {format_bytes(seat.need_bytes)}; the largest, "
+        f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free{_short_pools(seat) and ', too little'}"
+        f"{_short_pools(seat)}. Free memory there, raise --memory where it is set, or use a smaller model."
+    )
+    return refusal("memory", text, [seat.node_id], [seat])
+
+
 def beyond_the_model(why: str, fitting_context: int) -> Refusal:
     """Refusal of a context that the model does not support."""
     return replace(

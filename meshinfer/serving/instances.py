@@ -19,7 +19,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.ids import InstanceId, NodeId, instance_id_for
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -108,6 +108,12 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
         )
         found.append(replace(instance, superseded=superseded) if superseded else instance)
     return tuple(found)
+
+
+def keeping_order(instance: Instance) -> tuple[bool, bool, InstanceId]:
+    """Sort key of an embedder's instances, the same on every node. The first gets single queries, and stays when all are idle."""
+    is_first = instance.instance_id == instance_id_for(instance.placement.model_id)
+    return not instance.placement.is_fixed, not is_first, instance.instance_id
 
 
 def _holds(node_id: NodeId, report: SeatReport, placement: Placement) -> bool:

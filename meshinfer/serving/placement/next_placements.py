@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -217,6 +218,12 @@ def _backed_up(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:
 
 def satisfies(placement: Placement, ask: Place) -> bool:
     """Whether `placement` satisfies `ask`: it is the one that `ask` names, or meets its constraints and workload."""
+    if placement.embedder:  # it reserves no KV cache
+        ask = replace(
+            ask,
+            workload=Workload(placement.context_tokens, placement.concurrency),
+            constraints=replace(ask.constraints, kv_cache="", disk_experts=""),
+        )
     if ask.least_pool_tokens:
         return placement.pool_tokens >= ask.least_pool_tokens
     if ask.replaces and ask.is_fixed and not placement.is_fixed:

@@ -343,8 +343,8 @@ class SeatLedger:
             return []
         if isinstance(message, Heartbeat) and seat.state == "ready":
             # A short session begins and ends between two heartbeats. Steps before the first decode step are the warm-up.
-            has_decoded = message.steps != seat.watch.steps and message.step_seconds > 0
-            if message.sessions or message.waiting or has_decoded:
+            has_served = message.steps != seat.watch.steps and (message.step_seconds > 0 or message.tokens > 0)
+            if message.sessions or message.waiting or has_served:
                 seat.used_at, seat.is_used = now, True
         seat.watch = seat.watch.heard(message, now)
         if isinstance(message, Heartbeat) and seat.watch.is_stuck():  # also if it is cut: a repair could not use it

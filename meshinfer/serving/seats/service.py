@@ -170,6 +170,8 @@ class SeatService:
                 expected=placement.model_digest[:16],
                 do="pull the same revision of the model on every node",
             )
+        if placement.embedder != (info.card.embedder is not None):
+            raise Refused(f"the planner does not know what kind of model {placement.model_id} is", do="update it")
         chunk = self._this_node.settings.prefill_chunk_tokens
         seat = placement.seats[lease.seat_index]
         drafts = seat.end == placement.layer_count if placement.mtp else seat.start == 0

@@ -99,23 +99,71 @@ class Pause:
     news_seconds: float = 0.0
 
 
-class Attempts:
-    """The attempts at one request, and the response so far."""
+class Retries:
+    """The failures of one request's attempts."""
 
-    def __init__(self, request: GenerateRequest) -> None:
-        self.log = TokenLog()
+    def __init__(self) -> None:
+        self.done = 0
+        """Tokens or vectors that the request has got."""
         self.is_interrupted = False
         """A node, runner or channel was lost since the request arrived."""
         self.is_at_pool_end = False
         """The response has filled its pool, and continues when that has grown."""
         self.failures = 0
         """Attempts in a row that were interrupted without a token."""
-        self._request = request
         self._unready = 0
         self._failing_since = 0.0
         self._no_room_since = math.inf
-        self._emitted = 0
-        """Tokens at the latest interruption."""
+        self._done_before = 0
+        """`done` at the latest interruption."""
+
+    def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:
+        """The pause before the next attempt; None if it follows at once. Raises the error that ends the request.
+
+        `had_instance`: there was a ready instance for the attempt.
+        """
+        if isinstance(error, NotReady):
+            self._unready += 1
+            if self._unready < PLACING_TRIES:
+                return None
+            error = error.reason
+        match error:
+            case MemoryInUse():
+                self._unready = 0
+                return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+            # The only node with the files may have been lost.
+            case NoRoom() | UnknownModel() if self.is_interrupted or self.is_at_pool_end:
+                self._no_room_since = min(self._no_room_since, now)
+                if now < self._no_room_since + NO_ROOM_SECONDS:
+                    return Pause("queued" if self.is_at_pool_end else "repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+            case QueueFull() if self.is_interrupted or self.is_at_pool_end:  # the client may have read a part
+                return Pause("queued", KEEP_ALIVE_SECONDS)
+            case PeerLost():
+                self._interrupted(now, had_instance=had_instance)
+                if self.failures <= MAX_FAILURES or now <= self._failing_since + FAILING_SECONDS:
+                    return Pause("repairing", RETRY_SECONDS * min(self.failures, MAX_FAILURES))
+            case _:
+                pass
+        raise error
+
+    def _interrupted(self, now: float, *, had_instance: bool) -> None:
+        self.is_interrupted = True
+        if had_instance:  # there was memory for it: a later shortage gets the full time again
+            self._no_room_since, self._unready = math.inf, 0
+        if self.done > self._done_before:
+            self.failures, self._done_before = 0, self.done
+        if not self.failures:
+            self._failing_since = now
+        self.failures += 1
+
+
+class Attempts(Retries):
+    """The attempts at one generation, and the response so far."""
+
+    def __init__(self, request: GenerateRequest) -> None:
+        super().__init__()
+        self.log = TokenLog()
+        self._request = request
 
     @property
     def tokens(self) -> int:
@@ -143,43 +191,8 @@ class Attempts:
         self._no_room_since, self._unready = math.inf, 0
 
     def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:
-        """The pause before the next attempt; None if it follows at once. Raises the error that ends the request.
-
-        `had_instance`: there was a ready instance for the attempt.
-        """
-        if isinstance(error, NotReady):
-            self._unready += 1
-            if self._unready < PLACING_TRIES:
-                return None
-            error = error.reason
-        match error:
-            case FreePlaceElsewhere():
-                self.log = TokenLog()  # it has no tokens, and is not bound to the old instance
-                return None
-            case MemoryInUse():
-                self._unready = 0
-                return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            # The only node with the files may have been lost.
-            case NoRoom() | UnknownModel() if self.is_interrupted or self.is_at_pool_end:
-                self._no_room_since = min(self._no_room_since, now)
-                if now < self._no_room_since + NO_ROOM_SECONDS:
-                    return Pause("queued" if self.is_at_pool_end else "repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            case QueueFull() if self.is_interrupted or self.is_at_pool_end:  # the client may have read a part
-                return Pause("queued", KEEP_ALIVE_SECONDS)
-            case PeerLost():
-                self._interrupted(now, had_instance=had_instance)
-                if self.failures <= MAX_FAILURES or now <= self._failing_since + FAILING_SECONDS:
-                    return Pause("repairing", RETRY_SECONDS * min(self.failures, MAX_FAILURES))
-            case _:
-                pass
-        raise error
-
-    def _interrupted(self, now: float, *, had_instance: bool) -> None:
-        self.is_interrupted = True
-        if had_instance:  # there was memory for it: a later shortage gets the full time again
-            self._no_room_since, self._unready = math.inf, 0
-        if len(self.log.emitted) > self._emitted:
-            self.failures, self._emitted = 0, len(self.log.emitted)
-        if not self.failures:
-            self._failing_since = now
-        self.failures += 1
+        if isinstance(error, FreePlaceElsewhere):
+            self.log = TokenLog()  # it has no tokens, and is not bound to the old instance
+            return None
+        self.done = len(self.log.emitted)
+        return super().failed(error, now, had_instance=had_instance)

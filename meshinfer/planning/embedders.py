@@ -1,0 +1,99 @@
+"""Plans for embedding models and rerankers: the whole model on one device, the fastest first. Pure.
+
+Such a model has no KV cache and is never cut. It gets faster with further instances (`serving.embeddings`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from meshinfer.base.units import format_bytes, format_rate
+from meshinfer.planning.cost import worth_moving
+from meshinfer.planning.downloads import fetches_in
+from meshinfer.planning.engines import BOTH, engines_on
+from meshinfer.planning.llama_memory import llama_devices
+from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.pipelines import MAX_PLANS
+from meshinfer.planning.placement_check import embedder_plan
+from meshinfer.planning.plan import Plan, Preview, Refusal, SeatMemory
+from meshinfer.planning.preview_texts import embedder_too_large, name, refusal
+from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, DeviceLayers, Offload, Placement, Seat
+
+EMBEDDER_WORKLOAD = Workload(1, 1)
+"""For requests to place an embedder. The planner ignores it, and there is no smaller pool to try."""
+EXPECTED_INPUTS = 1000
+"""The time to fetch the files is spread over this many inputs. Raising it makes the first request wait for a faster node."""
+
+
+def plan_embedder(
+    topology: Topology,
+    card: ModelCard,
+    constraints: Constraints,
+    nodes: Sequence[NodeCard],
+    refusals: Sequence[Refusal],
+    running: Placement | None = None,
+) -> Preview:
+    """`planner.plan` for a model with an `EmbedderCard`, on the eligible `nodes`. `refusals` are those of the other nodes."""
+    is_split = constraints.strategy not in {"", "pipeline"} or constraints.channel not in {"", DIRECT}
+    if constraints.layers or is_split or card.draft:
+        why = f"{card.model_id} runs whole on one node. Leave out --layers, --strategy, --channel and --draft."
+        return Preview((), (refusal("cut", why),))
+    fitting: list[Plan] = []
+    too_small: list[SeatMemory] = []
+    for node in nodes:
+        options = list(_placements(node, card, constraints.engine))
+        memory = [seat_memory(card, each, 0, node, PREFILL_CHUNK_TOKENS) for each in options]
+        fits = (each for each in zip(options, memory, strict=True) if not each[1].shortfall_bytes)
+        if plans := [embedder_plan(topology, card, *each) for each in fits]:
+            fitting.append(_best_of_node(plans))
+        elif memory:
+            too_small.append(min(memory, key=lambda each: each.shortfall_bytes))
+    if not fitting:
+        too_small.sort(key=lambda each: each.shortfall_bytes)
+        short = [embedder_too_large(topology, card, too_small)] if too_small else []
+        return Preview((), (*short, *refusals)[:64])
+    fetches = fetches_in(card, topology)
+
+    def seconds(plan: Plan) -> float:
+        return plan.objective_seconds + sum(each.seconds for each in fetches(plan.placement)) / EXPECTED_INPUTS
+
+    fitting.sort(key=lambda each: (seconds(each), -each.memory[0].free_bytes))
+    kept = next((each for each in fitting if each.placement == running), None)
+    if kept and not worth_moving(seconds(kept), seconds(fitting[0])):
+        fitting.sort(key=lambda each: each is not kept)
+    best = fitting[:MAX_PLANS]
+    return Preview(tuple(replace(each, reason=_reason(topology, each, best[0])) for each in best), tuple(refusals)[:64])
+
+
+def _placements(node: NodeCard, card: ModelCard, forced: str) -> Iterator[Placement]:
+    """One for each engine and device of the node, MLX first."""
+    whole, engines = Seat(node.node_id, 0, card.layer_count), engines_on(node, card, (forced,) if forced else BOTH)
+    seats = [whole] if DEFAULT_ENGINE in engines else []
+    for device in llama_devices(node) if LLAMA_ENGINE in engines else ():
+        gpus = () if device.is_cpu else (DeviceLayers(device.device_id, card.layer_count),)
+        seats.append(replace(whole, engine=LLAMA_ENGINE, offload=Offload(gpus)))
+    model = card.model_id, card.digest, card.layer_count
+    for seat in seats:
+        tokens = card.max_context_tokens or 1
+        yield Placement(*model, "pipeline", DIRECT, tokens, 1, (seat,), forced_engine=forced, embedder=True)
+
+
+def _best_of_node(plans: Sequence[Plan]) -> Plan:
+    """The first, unless another is clearly faster."""
+    fastest = min(plans, key=lambda each: each.objective_seconds)
+    return fastest if worth_moving(plans[0].objective_seconds, fastest.objective_seconds) else plans[0]
+
+
+def _reason(topology: Topology, plan: Plan, chosen: Plan) -> str:
+    seat, rate = plan.memory[0], format_rate(1 / plan.objective_seconds)
+    if plan is not chosen:
+        return f"{rate} inputs/s; it is loaded there too when there is much to index"
+    return (
+        f"{name(topology, seat.node_id)} holds the whole model, in {format_bytes(seat.need_bytes)} of "
+        f"{format_bytes(seat.free_bytes)} free"
+    )
