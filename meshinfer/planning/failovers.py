@@ -45,7 +45,7 @@ def failovers(
 ) -> Iterator[Failover]:
     """One for each node of a running instance. `losses` names the nodes whose loss cannot be repaired."""
     old, instance_id = placed.placement, placed.instance_id or InstanceId("")
-    if not topology.by_id.keys() >= set(old.node_ids):
+    if old.embedder or not topology.by_id.keys() >= set(old.node_ids):
         return
     backups = [_seat_backup(placed, index, topology) for index in range(len(old.seats))]
     fatal = {loss.node_id for loss in losses if any(each.instance_id == instance_id for each in loss.instances)}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -45,6 +46,9 @@ def losses(
         prefill_chunk_tokens: as in the nodes' settings.
     """
     copies = only_copies(topology, {card.model_id: card for card in (*cards, *(each.card for each in placed))})
+    # An embedder goes on without any one of its several instances.
+    counts = Counter(each.card.model_id for each in placed)
+    placed = tuple(each for each in placed if not each.card.embedder or counts[each.card.model_id] == 1)
     found: list[NodeLoss] = []
     for node in topology.nodes:
         layers = copies.get(node.node_id, ())
@@ -106,7 +110,8 @@ def _lost(
     constraints = Constraints(
         kv_cache=placement.kv_cache or "auto", engine=placement.forced_engine, disk_experts=disk_experts
     )
-    if fits_in_order(card, placement.context_tokens, 1, nodes, chunk, placement.kv_format, constraints):
+    terms = nodes, chunk, placement.kv_format, constraints
+    if not card.embedder and fits_in_order(card, placement.context_tokens, 1, *terms):
         return None
     workload = Workload(placement.context_tokens, 1, objective="fit")
     preview = plan(
@@ -117,7 +122,7 @@ def _lost(
     refusal = preview.refusals[0]
     if refusal.constraint == "engine":
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")
-    if refusal.constraint == "cut":  # one node must hold all of it
+    if refusal.constraint == "cut" or (card.embedder and refusal.memory):  # one node must hold all of it
         need, free = refusal.memory[0].need_bytes, refusal.memory[0].free_bytes
     else:
         need = sum(seat.need_bytes for seat in refusal.memory)

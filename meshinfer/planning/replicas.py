@@ -1,6 +1,7 @@
 """Which node is the *backup* of a seat: the one that would take its layers if its node were lost. Pure.
 
 The backup holds the second copy of the seat's files and the replica of its KV cache, and may keep the layers loaded as a standby.
+That of an embedder holds only the files.
 It is on another machine, and has the seat's engine. The first difference in this order decides:
 
     1. it has a store for blocks
@@ -28,7 +29,7 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
 def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
     """The node that keeps a replica of a seat's blocks: its backup, if that has a store. `cards` covers all live nodes."""
-    backup = backup_node(placement, seat_index, cards)
+    backup = None if placement.embedder else backup_node(placement, seat_index, cards)
     return backup.node_id if backup and backup.stores_cache else None
 
 
@@ -49,6 +50,8 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
     ranked: list[tuple[tuple[object, ...], NodeCard]] = []
     for card in by_id.values():
         if card.machine_id == machine or card.takes_nothing or not offers(card, engine):
+            continue
+        if placement.embedder and not card.runs_embedders:
             continue
         is_backup = backup_report(card, placement, seat) is not None
         stores = has_files(card, placement, seat.start, seat.end, seat.rank, seat.ranks)

@@ -79,6 +79,8 @@ def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name
 
     `gguf_name` names the model's GGUF form, if one is known.
     """
+    if placement.embedder:
+        return []
     slow, found = slow_nodes(topology, card, placement), list[NodeRemark]()
     on_mlx = {seat.node_id for seat in placement.seats if placement.engine_of(seat) == DEFAULT_ENGINE}
     for node in topology.nodes:

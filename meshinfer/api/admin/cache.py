@@ -167,7 +167,9 @@ class CacheApi(Endpoints):
         replicas: list[ReplicaRow] = []
         for instance in self._backend.instances():
             placement = instance.placement
-            for index, seat in enumerate(placement.seats if instance.state == "ready" else ()):
+            for index, seat in enumerate(
+                placement.seats if instance.state == "ready" and not placement.embedder else ()
+            ):
                 holder = replica_node(placement, index, topology.nodes)
                 report = topology.by_id[holder].replica_of(placement.placement_id, index) if holder else None
                 replicas.append(

@@ -47,7 +47,7 @@ from meshinfer.planning.repair import uses_any
 from meshinfer.planning.stored_layers import missing_layers
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
-from meshinfer.serving.instances import Instance
+from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.loading_ahead import LoadingAhead
 from meshinfer.serving.placement.next_placements import (
     Candidates,
@@ -187,6 +187,22 @@ class PlannerService:
         """For how long this node's seats of an instance have been idle; None if they are busy."""
         return self._seats.idle_seconds(instance_id)
 
+    def stand_ins(self, instance: Instance) -> list[Instance]:
+        """The instances that take over the work of an embedder's instance at once. None if a user chose its node."""
+        placement, node = instance.placement, self._this_node
+        if not placement.embedder or placement.is_fixed:
+            return []
+        return [
+            each
+            for each in self._not_deleted(placement.model_id)
+            if each.instance_id != instance.instance_id and each.placement.model_digest == placement.model_digest
+            if each.state == "ready" and node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)
+        ]
+
+    def is_extra(self, instance: Instance) -> bool:
+        """Whether it is an embedder's instance that only adds speed."""
+        return any(keeping_order(each) < keeping_order(instance) for each in self.stand_ins(instance))
+
     def is_unloaded(self, instance: Instance | Placed) -> bool:
         """Whether a user has deleted `instance`."""
         return self.is_deleted(instance) and not self._seats.was_deleted_automatically(instance.instance_id)
@@ -216,7 +232,7 @@ class PlannerService:
         await self._await_blocked_reports(instance.placement.model_id)
         async with self._planning.hold(instance.placement.model_id):
             old = self._this_node.instance(instance.instance_id, instance.epoch)
-            if old and old.state == "broken":
+            if old and old.state == "broken" and not self.stand_ins(old):
                 workload = Workload(old.placement.context_tokens, old.placement.concurrency)
                 ask = Place(old.placement.model_id, workload, Constraints.like(old.placement))
                 await self._plan_and_place(ask, old.instance_id, old.epoch + 1, old)

@@ -120,7 +120,7 @@ class SlowPlacements:
         if instance.state != "ready" or not instance.sessions or instance.placement.is_fixed:
             return False
         node, staying = self._this_node, self._this_node.staying()
-        return (
+        return not instance.placement.embedder and (  # that gets further instances instead
             (len(staying) > 1 or bool(node.own_card().devices))  # a lone node may change its engine or devices
             and node.node_id in possible_planners(node, instance.placement.model_id)
             and staying.issuperset(instance.placement.node_ids)  # otherwise a hand-over moves it

@@ -101,7 +101,7 @@ def next_backups(
             found[key] = replace(backup, is_serving=False, seen_at=now, not_before=not_before)
     for instance in instances:
         placement = instance.placement
-        for index, seat in enumerate(placement.seats if instance.state == "ready" else ()):
+        for index, seat in enumerate(placement.seats if instance.state == "ready" and not placement.embedder else ()):
             node = backup_node(placement, index, topology.nodes)
             if node is None or node.node_id != own_id:
                 continue
