@@ -65,9 +65,11 @@ class Settings:
     """Origins of apps and websites that may use the API besides its own page, such as `app://obsidian.md`."""
     allow_hosts: tuple[str, ...] = ()
     """Names besides localhost under which clients may reach an API on loopback, such as `host.docker.internal`."""
-    api_body_limit_bytes: int = 32 * 1024**2
-    """Size limit for an HTTP request. A long conversation has a few MB. Raising it lets a request use more memory before
-    it is checked."""
+    fetch_image_urls: bool = field(default=False, kw_only=True)
+    """Fetch the images that requests name by an http or https URL. Clients can then reach this node's networks through it."""
+    api_body_limit_bytes: int = 128 * 1024**2
+    """Size limit for an HTTP request. A long conversation has a few MB, and 5 MB more for each photo. Raising it lets a request
+    use more memory before it is checked."""
     api_first_token_wait_seconds: float = 8.0
     """How long the HTTP status of a streamed response waits for the first token, so that a failure can still set the status.
     Raising it risks that clients and proxies time out (the strictest known: 10 s)."""

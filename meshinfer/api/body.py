@@ -17,8 +17,9 @@ from meshinfer.base.decoding import wide_encoding
 from meshinfer.base.errors import BadInput, DeadlineExceeded
 from meshinfer.base.units import format_bytes
 
-# 32 MiB take 54 s on a slow uplink of 5 Mbit/s.
 READ_SECONDS = 60.0
+# A body gets more time while it arrives faster than this: photos take minutes on a slow uplink of 5 Mbit/s.
+_SLOWEST_BYTES_PER_SECOND = 500_000
 
 # If the connection is closed while the client is still sending, it gets a reset instead of the response. So the rest of
 # a body that is too large is read and discarded for this long.
@@ -74,6 +75,7 @@ async def _read(request: Request, limit_bytes: int) -> bytearray:
                 if too_large:
                     continue
                 data += chunk
+                scope.deadline += len(chunk) / _SLOWEST_BYTES_PER_SECOND
                 if len(data) > limit_bytes:
                     too_large = True
                     data.clear()
@@ -87,6 +89,6 @@ async def _read(request: Request, limit_bytes: int) -> bytearray:
         raise BodyTooLarge(
             f"the body has more than {format_bytes(limit_bytes)}",
             expected=f"at most {limit_bytes} bytes",
-            do="send a shorter conversation, or raise api_body_limit_bytes",
+            do="send a shorter conversation or smaller images, or raise api_body_limit_bytes",
         )
     return data

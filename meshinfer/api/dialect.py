@@ -60,7 +60,7 @@ class GenerationInput:
 
     model_id: ModelId
     messages: tuple[Mapping[str, Any], ...] = ()
-    """In the format that chat templates expect."""
+    """In the format that chat templates expect, except for contents with images (`images.parts`)."""
     continues_last: bool = False
     """If the last message is from the assistant, continue it. Otherwise a new completion follows it."""
     template_arguments: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -98,6 +98,8 @@ class GenerationInput:
     """The text after the completion. With it, `prompts` are the texts before the completion (fill-in-the-middle)."""
     dry_breakers: tuple[str, ...] = ()
     """Texts across which DRY sees no repetition."""
+    is_raw: bool = False
+    """Continue the contents of `messages` without a chat template. Unlike `prompts`, they may have images."""
 
     @property
     def answers(self) -> int:

@@ -1,6 +1,6 @@
 """Runs one request from `GenerationInput` to the last token, independent of protocol and HTTP.
 
-`Generation.run` shows the steps: load the tokenizer, tokenize the prompt, check it against the usable context, and
+`Generation.run` shows the steps: read the images, load the tokenizer, tokenize the prompt, check it against the usable context, and
 run one session per completion, a few at a time. It reports events to an unbuffered channel, so a client that reads
 slowly slows down only its own sessions. Errors are reported instead of raised, so that they can be encoded in the
 client's protocol.
@@ -22,8 +22,10 @@ from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
-from meshinfer.api.errors import BadParameter, ContextExceeded, meshinfer_error_in
-from meshinfer.api.prompts import Prompt, tokenised_prompts
+from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
+from meshinfer.api.images.parts import sources_in, without_images
+from meshinfer.api.images.reader import ImageReader
+from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.truncation import prompt_budget
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
@@ -36,7 +38,7 @@ from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.wire.records import DraftCounts, Sampling
-from meshinfer.wire.requests import Finished, Generated, GenerateRequest
+from meshinfer.wire.requests import Finished, Generated, GenerateRequest, Waiting
 
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0
@@ -76,6 +78,7 @@ class Generation:
         settings: Settings,
         metrics: Metrics,
         random_bits: Callable[[int], int] = secrets.randbits,
+        images: ImageReader | None = None,
     ) -> None:
         """`request_id` has 32 hex digits and is also the session id of the first completion."""
         self.ask = ask
@@ -92,6 +95,7 @@ class Generation:
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = replace(settings, context_tokens=max(settings.context_tokens, ask.context_tokens or 0))
         self._random_bits = random_bits
+        self._images = images or ImageReader()
         self._prompt_tokens = 0
         self._completion_tokens = 0
         self._cached_tokens = 0
@@ -111,7 +115,7 @@ class Generation:
         deadline = self._settings.request_deadline_seconds
         try:
             with trio.fail_after(deadline + DEADLINE_GRACE_SECONDS if deadline else math.inf):
-                prepared = await self._prepare_in_time()
+                prepared = await self._prepare_in_time(await self._read_images(report))
                 self.model = prepared.model
                 free = trio.Semaphore(self.concurrent_sessions)
                 async with trio.open_nursery() as nursery:
@@ -133,13 +137,42 @@ class Generation:
             return ours
         return "complete"
 
-    async def _prepare_in_time(self) -> PreparedSessions:
+    async def _read_images(self, report: trio.MemorySendChannel[GenerationEvent]) -> LaidOutImages:
+        """Decode the images, and ask the vision encoder for their tokens. That may wait until the model is loaded."""
+        sources = list(sources_in(self.ask.messages))
+        if not sources:
+            return ()
+        card = await self._backend.model_card(self.ask.model_id)
+        if card.vision is None:
+            if name := next((source.param for source in sources if not source.in_result), None):
+                raise UnsupportedParameter(
+                    name,
+                    f"'{name}' is an image, and {card.model_id} does not accept images",
+                    do="remove it, or choose a model with the capability `vision` (`meshinfer models` lists them)",
+                )
+            self.ask = replace(self.ask, messages=without_images(self.ask.messages))
+            return ()
+        images = await self._images.read(sources)
+        if not any(
+            one.placement.model_id == card.model_id and one.state == "ready" for one in self._backend.instances()
+        ):
+            self.progress.note(loading := Waiting("loading", 0.0))
+            await report.send(loading)
+        sizes = [(image.width, image.height) for image in images]
+        return list(
+            zip(images, await self._backend.image_layouts(card.model_id, self._workload(card), sizes), strict=True)
+        )
+
+    def _workload(self, card: ModelCard) -> Workload:
+        return Workload(context_tokens=usual_context(card, self._settings), concurrency=self._settings.concurrency)
+
+    async def _prepare_in_time(self, images: LaidOutImages) -> PreparedSessions:
         seconds = self._settings.request_stall_seconds
         with trio.move_on_after(seconds or math.inf):
-            return await self._prepare()
+            return await self._prepare(images)
         raise DeadlineExceeded(f"the prompt was not tokenised within {seconds:.0f} s", do="try again")
 
-    async def _prepare(self) -> PreparedSessions:
+    async def _prepare(self, images: LaidOutImages) -> PreparedSessions:
         ask = self.ask
         card = await self._backend.model_card(ask.model_id)
         model = await self._library.get(await self._backend.text_directory(ask.model_id))
@@ -150,7 +183,7 @@ class Generation:
         budget = prompt_budget(usable, window, ask.max_new_tokens) if ask.truncates else None
 
         most_tokens = MOST_COUNTED_TOKENS if ask.only_counted else usable - 1
-        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget)
+        tokenise = partial(tokenised_prompts, ask, model, card.vocab_size, seed, most_tokens, budget, images)
         # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
         try:
             prompts = await trio.to_thread.run_sync(tokenise, abandon_on_cancel=True)
@@ -173,7 +206,7 @@ class Generation:
                 do=f"request fewer tokens{_more_context(card, longest + exact_output - 1)}",
             )
         self._dropped_messages = prompts[0].dropped_messages
-        workload = Workload(context_tokens=usual_context(card, self._settings), concurrency=self._settings.concurrency)
+        workload, files = self._workload(card), {image.digest: image for image, _ in images}
         for token_id, _ in ask.sampling.get("logit_bias", ()):
             if token_id >= card.vocab_size:
                 raise BadParameter(
@@ -206,6 +239,8 @@ class Generation:
                 client=self.client,
                 outline=prompt.outline,
                 stores_cache=self.stores_cache,
+                images=prompt.images,
+                image_files=tuple({each.digest: files[each.digest] for each in prompt.images}.values()),
             )
 
         prompt_by_completion = [prompts[answer // ask.choices] for answer in range(ask.answers)]

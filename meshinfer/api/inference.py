@@ -23,6 +23,7 @@ from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
 from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.model_names import with_mesh_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
@@ -70,6 +71,7 @@ class InferenceApi:
         self._library = library or TextLibrary()
         self._in_flight = InFlight(settings.request_queue_limit, recent)
         self._responses = ResponsesApi()
+        self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
 
     def routes(self) -> list[Route]:
         adapters = {**ADAPTERS, "/v1/responses": self._responses.adapt}
@@ -101,7 +103,9 @@ class InferenceApi:
                 ask, dialect = await trio.to_thread.run_sync(adapt, body, facts)
             if body.get("model") in held:  # the adapter takes an id that equals an alias for the catalogue's model
                 ask = replace(ask, model_id=body["model"])
-            generation = Generation(ask, request_id, self._backend, self._library, self._settings, self._metrics)
+            generation = Generation(
+                ask, request_id, self._backend, self._library, self._settings, self._metrics, images=self._images
+            )
             generation.stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")

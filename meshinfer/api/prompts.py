@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import count
 
 from meshinfer.api.dialect import ExactPrompt, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import ImageSource, with_parts
 from meshinfer.api.structured_output import grammar_for
 from meshinfer.api.truncation import Messages, fit_conversation
 from meshinfer.base.long_text import join_in_steps
 from meshinfer.text.interface import TextSide
+from meshinfer.wire.images import IMAGE_MARK, Image, ImageLayout, PromptImage, place_image
 from meshinfer.wire.records import PromptOutline
 
 
@@ -25,6 +29,11 @@ class Prompt:
     """What its completions have to match (`structured_output`). Empty: anything."""
     dropped_messages: int = 0
     outline: PromptOutline = field(default_factory=PromptOutline)
+    images: tuple[PromptImage, ...] = ()
+
+
+LaidOutImages = Sequence[tuple[Image, ImageLayout]]
+"""One for each image in a request's messages, in their order."""
 
 
 def tokenised_prompts(
@@ -34,6 +43,7 @@ def tokenised_prompts(
     seed: int,
     most_tokens: int,
     budget_tokens: int | None = None,
+    images: LaidOutImages = (),
 ) -> tuple[Prompt, ...]:
     """The prompts of `ask`, at least one, with their grammars. Call this in a thread, because long ones take seconds.
 
@@ -53,9 +63,18 @@ def tokenised_prompts(
     if ask.prompts:
         prompts = [_to_continue(prompt, ask.echo, model, vocab_size, most_tokens) for prompt in ask.prompts]
         return tuple(_finished(prompt, ask, model, is_chat=False) for prompt in prompts)
-    is_chat = ask.plain_prompt is None or model.has_chat_template
+    is_chat = not ask.is_raw and (ask.plain_prompt is None or model.has_chat_template)
+    placed: dict[int, tuple[PromptImage, ...]] = {}
+    """By the number of messages that were rendered."""
 
     def render(messages: Messages) -> tuple[int, ...]:
+        if not images:
+            return render_text(messages)
+        marked = render_text(messages) if is_chat else _plain_with_images(messages, model, most_tokens)
+        token_ids, placed[len(messages)] = _with_images(marked, images)
+        return token_ids
+
+    def render_text(messages: Messages) -> tuple[int, ...]:
         if not is_chat:
             is_whole = len(messages) == len(ask.messages)
             text = (ask.plain_prompt or "") if is_whole else plain_text(messages)
@@ -68,11 +87,59 @@ def tokenised_prompts(
             continue_last=ask.continues_last,
         )
 
+    messages = _with_image_parts(ask.messages, images) if images else ask.messages
     if budget_tokens is None:
-        token_ids, dropped = render(ask.messages), 0
+        token_ids, dropped = render(messages), 0
     else:
-        token_ids, dropped = fit_conversation(ask.messages, render, budget_tokens)
-    return (_finished(Prompt(token_ids, dropped_messages=dropped), ask, model, is_chat=is_chat),)
+        token_ids, dropped = fit_conversation(messages, render, budget_tokens)
+    prompt = Prompt(token_ids, dropped_messages=dropped, images=placed.get(len(messages) - dropped, ()))
+    return (_finished(prompt, ask, model, is_chat=is_chat),)
+
+
+def _with_image_parts(messages: Messages, images: LaidOutImages) -> Messages:
+    indexes = count()
+
+    def part(_: ImageSource) -> dict[str, str | int]:
+        index = next(indexes)
+        return {
+            "type": "image",
+            "index": index,
+            "tokens": len(images[index][1].token_ids),
+        }  # `truncation` reads `tokens`
+
+    return with_parts(messages, part)
+
+
+def _with_images(marked: Sequence[int], images: LaidOutImages) -> tuple[tuple[int, ...], tuple[PromptImage, ...]]:
+    """The tokens of a prompt with those of its images in place of their marks."""
+    token_ids: list[int] = []
+    placed: list[PromptImage] = []
+    for token_id in marked:
+        if token_id < IMAGE_MARK:
+            token_ids.append(token_id)
+            continue
+        image, layout = images[token_id - IMAGE_MARK]
+        ids, place = place_image(image.digest, layout, len(token_ids))
+        token_ids += ids
+        placed.append(place)
+    return tuple(token_ids), tuple(placed)
+
+
+def _plain_with_images(messages: Messages, model: TextSide, most_tokens: int) -> list[int]:
+    """As `plain_text`, in tokens, with marks as from `TextSide.render_chat`."""
+    texts, marks = [""], list[int]()
+    for message in messages:
+        content = message["content"]
+        for part in content if isinstance(content, list) else [{"text": content}]:
+            if "text" in part:
+                texts[-1] += part["text"] + ("\n\n" if message["role"] == "system" else "")
+            else:
+                marks.append(IMAGE_MARK + part["index"])
+                texts.append("")
+    token_ids = [*_encode(texts[0], model, most_tokens)]
+    for mark, text in zip(marks, texts[1:], strict=True):
+        token_ids += mark, *model.encode_text(text, most_tokens=most_tokens, add_special=False)
+    return token_ids
 
 
 def plain_text(messages: Messages) -> str:

@@ -16,6 +16,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
+from meshinfer.api.images.parts import sources_in
 from meshinfer.api.model_names import mesh_name
 from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
@@ -144,6 +145,9 @@ def _token_ids(body: _TokenizeBody, model_id: ModelId, model: TextSide) -> tuple
         raise UnsupportedParameter(name, f"'{name}': false is not supported", do="leave it out")
     fields = {name: getattr(body, name) for name in ("messages", "tools", "chat_template_kwargs")}
     ask = to_ask(parse_chat({**fields, "model": model_id, "continue_final_message": body.continue_final_message}))
+    if image := next(sources_in(ask.messages), None):
+        what = f"'{image.param}' is an image, which has no token ids"
+        raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
     return tokenised_prompts(ask, model, model.vocab_size, 0, MOST_COUNTED_TOKENS)[0].token_ids
 
 

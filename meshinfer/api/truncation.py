@@ -105,7 +105,9 @@ def _cuts(messages: Messages) -> dict[int, int]:
 
 
 def _size_bytes(message: Mapping[str, Any]) -> int:
-    return _MESSAGE_BYTES + len(f"{message.get('content', '')}{message.get('tool_calls', '')}".encode())
+    content = message.get("content", "")
+    image_tokens = sum(part.get("tokens", 0) for part in content) if isinstance(content, list) else 0
+    return _MESSAGE_BYTES + 4 * image_tokens + len(f"{content}{message.get('tool_calls', '')}".encode())
 
 
 def _steps(cuts: Mapping[int, int], step_bytes: int) -> list[int]:

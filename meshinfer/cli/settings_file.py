@@ -33,6 +33,7 @@ VARIABLES = {
     "disk_cache": "MESHINFER_DISK_CACHE",
     "disk_cache_bytes": "MESHINFER_DISK_CACHE_SIZE",
     "disk_cache_seconds": "MESHINFER_DISK_CACHE_AGE",
+    "fetch_image_urls": "MESHINFER_FETCH_IMAGE_URLS",
 }
 """The environment variables that hold a setting."""
 

@@ -367,6 +367,14 @@ def up(
             help="Delete cached prefixes from the disk after this time without a use; also MESHINFER_DISK_CACHE_AGE. 0: never.",
         ),
     ] = None,
+    fetch_image_urls: Annotated[
+        bool | None,
+        _api_option(
+            "--fetch-image-urls/--no-fetch-image-urls",
+            show_default="off",
+            help="Fetch images that requests name by URL, also from local networks; also MESHINFER_FETCH_IMAGE_URLS.",
+        ),
+    ] = None,
 ) -> None:
     """Run this node's agent until Ctrl-C. A second Ctrl-C ends it without waiting for running responses.
 
@@ -395,6 +403,7 @@ def up(
         "leave_at_battery_percent": leave_at_battery,
         "stay_awake": stay_awake,
         "disk_cache": disk_cache,
+        "fetch_image_urls": fetch_image_urls,
         "keep_alive_seconds": keep_alive,
         "pinned_models": pins_at_hand(home, [*stored.pinned_models, *models_to_pin(home, pin or ())]),
     }

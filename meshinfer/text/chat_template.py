@@ -155,7 +155,7 @@ class ChatTemplate:
         """The prompt for `messages`, up to where the assistant's completion begins.
 
         Args:
-            messages: with their content as a string.
+            messages: with their content as a string, or as a list of parts (`images`).
             tools: JSON schemas of the functions that the model may call.
             template_arguments: other variables that the template reads, such as `enable_thinking`.
 
@@ -221,7 +221,8 @@ def _with_reasoning(message: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _in_parts(message: Mapping[str, Any]) -> dict[str, Any]:
-    return {**message, "content": [{"type": "text", "text": message.get("content") or ""}]}
+    content = message.get("content") or ""
+    return {**message, "content": content if isinstance(content, list) else [{"type": "text", "text": content}]}
 
 
 @dataclass(frozen=True, slots=True)

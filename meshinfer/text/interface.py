@@ -56,6 +56,8 @@ class TextSide:
         Args:
             messages: mappings with `role`, `content` (text, parts or null) and any other fields that the template
                 reads. A conversation that the template rejects is adapted to it (`conversation.render_adapted`).
+                A part `{"type": "image", "index": n}` becomes the id `wire.images.IMAGE_MARK + n`, in place of all that the
+                template writes for it. The index tells images apart, because tool results are reordered. Its default is 0.
             tools: JSON schemas of the functions that the model may call.
             template_arguments: other variables that the template reads, such as `enable_thinking`.
             most_tokens: reject longer prompts, if possible without encoding them whole.

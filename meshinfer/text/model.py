@@ -34,7 +34,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from meshinfer.base.errors import CorruptModel, MeshinferError, MissingExtra, NoChatTemplate
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, MissingExtra, NoChatTemplate
 from meshinfer.models.formats.config import longest_context
 from meshinfer.models.formats.extras import LLAMA, installed_extras, require_extra
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
@@ -46,6 +46,7 @@ from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
 from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
+from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
 from meshinfer.text.interface import MAX_BIASED_TOKENS, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
@@ -60,6 +61,7 @@ from meshinfer.text.tool_calls.formats import COMMON_FORMAT, HARMONY, INKLING, C
 from meshinfer.text.tool_calls.own_formats import distinct_format, own_format
 from meshinfer.text.tool_calls.rendering import ToolTurns, link_calls, written_calls
 from meshinfer.text.turn_markers import TurnMarkers, learn_markers
+from meshinfer.wire.images import IMAGE_MARK
 from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 MAX_STOP_TOKEN_IDS = 64
@@ -110,6 +112,8 @@ class TextModel(TextSide):
         self.usual_sampling = usual_sampling or {}
         self._template = template
         self._tool_template = tool_template or template
+        self._secret = secret
+        self._image_turns = lru_cache(maxsize=2)(self._turns_with_images)
         self._call_parser = call_parser
         self._begins_chats = begins_chats
         self._special_text = self._tokenizer.special_text
@@ -175,6 +179,10 @@ class TextModel(TextSide):
             else ToolTurns(self._tool_template, self.call_format, self._template)
         )
 
+    def _turns_with_images(self, template: Template) -> tuple[ImageTemplate, ToolTurns]:
+        shown = ImageTemplate(template, self._secret)
+        return shown, ToolTurns(shown, self.call_format, ImageTemplate(self._template or template, self._secret))
+
     @cached_property
     def call_format(self) -> CallFormat:
         if INKLING.start in _Vocabulary(self._tokenizer):
@@ -229,14 +237,19 @@ class TextModel(TextSide):
             )
         if template_arguments and template_arguments.get("enable_thinking") is False and self.call_format == INKLING:
             template_arguments = {**template_arguments, "reasoning_effort": "none"}  # its template's only switch
+        turns = self._turns_with_tools if tools else self._turns
+        shown, guarded_words = None, [*self._secret_names]
+        if images := image_indexes(messages):
+            shown, turns = self._image_turns(template)
+            messages = [shown.with_words(message) for message in messages]
+            guarded_words.append(shown.image_text)
         knows_developer = "developer" in template.source
         given = link_calls([for_template(message, knows_developer=knows_developer) for message in messages])
         if most_tokens is not None:
             # Before the template is rendered, which takes long as well. Templates may leave out parts of completions.
             written = "".join(message["content"] for message in given if message.get("role") != "assistant")
             refuse_too_long(self._tokenizer.encode, written, most_tokens)
-        shield = Shield.over(self._secret_names, [given, tools, template_arguments])
-        turns = self._turns_with_tools if tools else self._turns
+        shield = Shield.over(guarded_words, [given, tools, template_arguments])
         guarded = shield.guard(given)
         end_of_text = 3 * shield.mark  # guarded texts have at most two in a row
         if continue_last and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
@@ -244,8 +257,27 @@ class TextModel(TextSide):
         rendered = turns.render(guarded, shield.guard(tools), shield.guard(template_arguments))
         rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
-        ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
+        if shown is None:
+            ids = self._encode(shield.lift(renamed), most_tokens, add_special=False)
+        else:
+            ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens)
         return self._start + ids if self._begins_chats and ids[: len(self._start)] != self._start else ids
+
+    def _encode_with_images(
+        self, text: str, shown: ImageTemplate, images: set[int], most_tokens: int | None
+    ) -> tuple[int, ...]:
+        (first, *others), indexes = shown.split(text)
+        if images - set(indexes):
+            raise BadInput(
+                "the model's chat template leaves out a message with an image", do="send it in a user message"
+            )
+        # An image ends with a special token. After one, SentencePiece may write no space, unlike at the start of a text.
+        special = [word[0] for word in self._special_words.find(shown.image_text)][-1:] or [*self._secret_names][:1]
+        before = "".join(self._secret_names[word] for word in special)
+        ids = [*self._encode(first, most_tokens, add_special=False)]
+        for index, after in zip(indexes, others, strict=True):
+            ids += IMAGE_MARK + index, *self._encode(before + after, most_tokens, add_special=False)[len(special) :]
+        return tuple(ids)
 
     @cached_property
     def _start(self) -> tuple[int, ...]:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import Content, image_content, joined
 from meshinfer.api.request_fields import template_call, text_field
 from meshinfer.api.validation import shown, what_is
 from meshinfer.base.long_text import join_in_steps
@@ -74,27 +75,27 @@ def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
 
 
 def _user(content: list[tuple[str, Block]]) -> list[dict[str, Any]]:
-    """The tool results, and the text between them."""
+    """The tool results, and the texts and images between them."""
     out: list[dict[str, Any]] = []
-    texts: list[str] = []
+    texts: list[Content] = []
     for path, block in content:
         if block.get("type") != "tool_result":
-            texts.append(_text(block, path))
+            texts.append(_content(block, path))
             continue
         if texts:
-            out.append({"role": "user", "content": join_in_steps(texts, "\n")})
+            out.append({"role": "user", "content": joined(texts, "\n")})
             texts = []
         call_id = text_field(block, "tool_use_id", path)
         out.append({"role": "tool", "tool_call_id": call_id, "content": _result(block, path)})
     if texts or not out:
-        out.append({"role": "user", "content": join_in_steps(texts, "\n")})
+        out.append({"role": "user", "content": joined(texts, "\n")})
     return out
 
 
-def _result(block: Block, path: str) -> str:
+def _result(block: Block, path: str) -> Content:
     parts = blocks_of(block.get("content") or "", f"{path}.content")
-    text = join_in_steps([_text(part, where, in_result=True) for where, part in parts], "\n")
-    return join_in_steps(["Error: ", text]) if block.get("is_error") else text
+    content = joined([_content(part, where, in_result=True) for where, part in parts], "\n")
+    return joined(["Error: ", content]) if block.get("is_error") else content
 
 
 def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
@@ -126,8 +127,16 @@ def _given(block: Block, path: str, *names: str) -> list[str]:
     return [text_field(block, name, path) for name in names if block.get(name)]
 
 
-def _text(block: Block, path: str, *, in_result: bool = False) -> str:
-    """The text of a block, as the model sees it."""
+def _text(block: Block, path: str) -> str:
+    """The text of a block of the system or the assistant."""
+    content = _content(block, path)
+    if not isinstance(content, str):
+        raise UnsupportedParameter(path, f"'{path}' has an image", expected="text", do="move it to a user message")
+    return content
+
+
+def _content(block: Block, path: str, *, in_result: bool = False) -> Content:
+    """A block as the model sees it."""
     match block.get("type"):
         case "text":
             return text_field(block, "text", path)
@@ -136,26 +145,24 @@ def _text(block: Block, path: str, *, in_result: bool = False) -> str:
             kind = source.get("type") if isinstance(source, Mapping) else None
             if isinstance(source, Mapping) and kind in ("text", "content"):
                 inner = blocks_of(source.get("data" if kind == "text" else "content"), f"{path}.source")
-                texts = (_text(part, where, in_result=in_result) for where, part in inner)
-                return join_in_steps([*_given(block, path, "title", "context"), *filter(None, texts)], "\n")
+                texts = (_content(part, where, in_result=in_result) for where, part in inner)
+                return joined([*_given(block, path, "title", "context"), *filter(None, texts)], "\n")
             what = "a document that is not text"
         case "search_result":
             inner = blocks_of(block.get("content"), f"{path}.content")
-            texts = (_text(part, where, in_result=in_result) for where, part in inner)
-            return join_in_steps([*_given(block, path, "title", "source"), *filter(None, texts)], "\n")
+            texts = (_content(part, where, in_result=in_result) for where, part in inner)
+            return joined([*_given(block, path, "title", "source"), *filter(None, texts)], "\n")
         case "tool_reference":
             return f"The tool {text_field(block, 'tool_name', path)} can be called now."
         case "image":
-            what = "an image"
+            return image_content(block, path, in_result=in_result)
         case str(kind):
             what = f"a block of type {shown(kind)}"
         case _:
             raise BadParameter(f"{path}.type", f"'{path}' has no type", expected="a block with a type, such as 'text'")
     if in_result:
         return f"[{what}, which you cannot read]"
-    raise UnsupportedParameter(
-        path, f"'{path}' is {what}", expected="text", do="remove it: only text input is supported"
-    )
+    raise UnsupportedParameter(path, f"'{path}' is {what}", expected="text or an image", do="remove it")
 
 
 def _changes_tools(block: Block) -> bool:

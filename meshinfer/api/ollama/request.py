@@ -18,10 +18,12 @@ from pydantic_core import from_json
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput, Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import Content, ImageSource, joined, without_images
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.tools import MAX_TOOLS, ToolDefinition, tools_of
 from meshinfer.api.prompts import plain_text
 from meshinfer.api.request_fields import (
+    MAX_MESSAGES,
     CacheOptions,
     Int,
     ModelName,
@@ -60,6 +62,9 @@ _DURATION = re.compile(rf"[+-]?(?:{_DURATION_PART})+", re.ASCII)
 _ALWAYS_SECONDS = 1e10
 """Three centuries, for negative durations."""
 
+_IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,4}))?\]")
+_Images = Annotated[list[str], Field(max_length=MAX_MESSAGES, fail_fast=True)]
+
 
 class Options(Tolerant, SamplingOptions):
     """The options that a request may set. Those that tune Ollama's own engine are ignored."""
@@ -88,7 +93,7 @@ class _Message(Tolerant):
     role: Annotated[Literal["system", "developer", "user", "assistant", "tool"], BeforeValidator(_lower)]
     content: Annotated[str, BeforeValidator(join_parts, json_schema_input_type=TextContent)] = ""
     thinking: str | None = None
-    images: list[Any] | None = None
+    images: _Images | None = None
     tool_calls: Annotated[list[_ToolCall], Field(max_length=MAX_TOOLS)] | None = None
     tool_name: str | None = None
     name: str | None = None
@@ -127,6 +132,8 @@ class GenerateBody(OllamaBody):
     system: str = ""
     suffix: str = ""
     """The text after the response, for models with fill-in-the-middle tokens."""
+    images: _Images | None = None
+    """As base64. They come before the prompt, unless `[img-0]`, `[img-1]`, … place them in it."""
     raw: bool = False
     context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
 
@@ -156,9 +163,16 @@ def parse_chat(body: Mapping[str, Any]) -> OllamaRequest:
     if not parsed.messages:
         return _without_prompt(parsed)
     tools = tools_of(parsed.tools or (), None, parallel=True)
-    return OllamaRequest(
-        parsed, "answer", replace(_common(parsed, tools), messages=tuple(map(_for_template, parsed.messages)))
-    )
+    messages: list[Mapping[str, Any]] = []
+    earlier_images = 0
+    for index, message in enumerate(parsed.messages):
+        content: Content = message.content
+        if message.images:
+            path, in_result = f"messages.{index}.images", message.role == "tool"
+            content = _with_images(message.content, message.images, path, earlier_images, in_result=in_result)
+            earlier_images += len(message.images)
+        messages.append(_for_template(message, content))
+    return OllamaRequest(parsed, "answer", replace(_common(parsed, tools), messages=tuple(messages)))
 
 
 def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
@@ -166,25 +180,30 @@ def parse_generate(body: Mapping[str, Any]) -> OllamaRequest:
     if body.get("template"):
         what = "'template' is not supported: each model has its own"
         raise UnsupportedParameter("template", what, do="leave it out, or send the finished prompt with 'raw'")
-    _refuse_images(body.get("images"), "images")
     parsed = validated(GenerateBody, _supported(body, GenerateBody))
-    if not (parsed.prompt or parsed.suffix):
+    if not (parsed.prompt or parsed.suffix or parsed.images):
         return _without_prompt(parsed)
     common = _common(parsed, None)
+    content = _with_images(parsed.prompt, parsed.images, "images") if parsed.images else parsed.prompt
+    if parsed.suffix and parsed.images:
+        raise BadParameter("images", "'images' with 'suffix'", expected="only one of them")
     if parsed.suffix:  # as in Ollama, such a prompt has no system message and no earlier turns
         return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,), suffix=parsed.suffix))
     if parsed.raw:
         for name in ("system", "context"):
             if getattr(parsed, name):
                 raise BadParameter(name, f"'{name}' with 'raw'", expected="the whole prompt in 'prompt'")
+        if parsed.images:
+            raw = replace(common, messages=({"role": "user", "content": content},), is_raw=True)
+            return OllamaRequest(parsed, "answer", raw)
         return OllamaRequest(parsed, "answer", replace(common, prompts=(parsed.prompt,)))
     earlier = _conversation_in(parsed.context) if parsed.context else []
     system = [{"role": "system", "content": parsed.system}] if parsed.system else []
     if system:
         earlier = [message for message in earlier if message["role"] != "system"]
-    messages = (*system, *earlier, {"role": "user", "content": parsed.prompt})
-    plain = plain_text(messages)
-    return OllamaRequest(parsed, "answer", replace(common, messages=messages, plain_prompt=plain), messages)
+    messages = (*system, *earlier, {"role": "user", "content": content})
+    texts = tuple(without_images(messages, ""))  # as in Ollama, `context` has no images
+    return OllamaRequest(parsed, "answer", replace(common, messages=messages, plain_prompt=plain_text(texts)), texts)
 
 
 class ContextWriter:
@@ -281,11 +300,11 @@ def _answer_format(given: Any) -> AnswerFormat | None:
     return None
 
 
-def _for_template(message: _Message) -> Mapping[str, Any]:
+def _for_template(message: _Message, content: Content) -> Mapping[str, Any]:
     """The message in the format that chat templates read."""
     rendered: dict[str, Any] = {
         "role": message.role,
-        "content": message.content,
+        "content": content,
         "reasoning_content": message.thinking,
         "name": message.tool_name or message.name,
         "tool_call_id": message.tool_call_id,
@@ -303,15 +322,19 @@ def _call_for_template(call: _ToolCall) -> Mapping[str, Any]:
 def _parse_message(index: int, message: Any) -> _Message:
     if not isinstance(message, Mapping):
         raise BadParameter(f"messages.{index}", f"'messages.{index}' is {shown(message)}", expected="an object")
-    fields = without_nulls(message)
-    _refuse_images(fields.get("images"), f"messages.{index}.images")
-    return validated(_Message, fields, f"messages.{index}")
+    return validated(_Message, without_nulls(message), f"messages.{index}")
 
 
-def _refuse_images(images: Any, param: str) -> None:
-    if images:
-        what = f"'{param}' is not supported: this model does not accept images"
-        raise UnsupportedParameter(param, what, do="remove the images, or use a server with a vision model")
+def _with_images(text: str, images: Sequence[str], path: str, earlier: int = 0, *, in_result: bool = False) -> Content:
+    """A text with its images. `[img]` places the next one, and `[img-N]` counts the `earlier` ones too. The others come first."""
+    unplaced = {earlier + at: ImageSource(f"{path}.{at}", data, in_result=in_result) for at, data in enumerate(images)}
+    parts: list[Content] = []
+    end = 0
+    for tag in _IMAGE_TAG.finditer(text):
+        if image := unplaced.pop(int(tag[1]) if tag[1] else next(iter(unplaced), -1), None):
+            parts += text[end : tag.start()], (image,)
+            end = tag.end()
+    return joined([tuple(unplaced.values()), *parts, text[end:]])
 
 
 def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, Any]:

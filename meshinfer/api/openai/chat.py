@@ -27,6 +27,7 @@ from meshinfer.api.dialect import (
     token_logprob,
 )
 from meshinfer.api.errors import BadParameter
+from meshinfer.api.images.parts import image_content, is_image_part, joined
 from meshinfer.api.openai.request import OpenAiBody, supported_fields, to_common_input
 from meshinfer.api.openai.response import OpenAiDialect, usage_json
 from meshinfer.api.openai.tools import (
@@ -159,10 +160,23 @@ def _parse_message(index: int, message: Any) -> _Message:
     if isinstance(message, Mapping):
         message = without_nulls(message)
         refuse_misspelt(message, _Message.model_fields, f"messages.{index}")
+        if isinstance(parts := message.get("content"), list) and any(map(is_image_part, parts)):
+            return _with_images(message, parts, f"messages.{index}")
     parsed = validated(_Message, message, f"messages.{index}")
     if parsed.content is None and parsed.role not in ("assistant", "tool", "function"):
         raise BadParameter(f"messages.{index}.content", f"message {index} has no content", expected="text")
     return parsed
+
+
+def _with_images(message: Mapping[str, Any], parts: list[Any], path: str) -> _Message:
+    texts = [{"type": "text", "text": ""} if is_image_part(part) else part for part in parts]
+    parsed = validated(_Message, {**message, "content": texts}, path)
+    in_result = parsed.role in ("tool", "function")
+    content = joined(
+        image_content(part, f"{path}.content.{at}", in_result=in_result) if is_image_part(part) else join_parts([part])
+        for at, part in enumerate(parts)
+    )
+    return parsed.model_copy(update={"content": content})
 
 
 @described(body=ChatBody, answer=ChatCompletion, media_types=(JSON, EVENTS))

@@ -132,7 +132,7 @@ def test_generate_renders_a_conversation_unless_the_prompt_is_raw():
     [
         ({"options": {"mirostat": 2}}, "options.mirostat", True),
         ({"template": "{{ .Prompt }}"}, "template", True),
-        ({"images": ["aGk="]}, "images", True),
+        ({"images": ["aGk="], "suffix": "x"}, "images", False),
         ({"options": {"temprature": 0}}, "options.temprature", True),
         ({"option": {}}, "option", True),
         ({"options": {"temperature": "hot"}}, "options.temperature", False),
@@ -154,7 +154,7 @@ def test_error_names_the_parameter(wrong: dict[str, Any], param: str, is_unsuppo
 @pytest.mark.parametrize(
     ("message", "param"),
     [
-        ({"role": "user", "content": "what is it?", "images": ["aGk="]}, "messages.0.images"),
+        ({"role": "user", "content": "what is it?", "images": "aGk="}, "messages.0.images"),
         ({"role": "robot", "content": "hi"}, "messages.0.role"),
         ("hi", "messages.0"),
     ],

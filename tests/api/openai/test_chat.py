@@ -243,7 +243,10 @@ def test_unsupported_parameters_are_refused_by_name(wrong: dict[str, Any], param
         ({"messages": "hi"}, "messages"),
         ({"messages": [{"role": "wizard", "content": "x"}]}, "messages.0.role"),
         ({"messages": [{"role": "user"}]}, "messages.0.content"),
-        ({"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {}}]}]}, "messages.0.content"),
+        (
+            {"messages": [{"role": "user", "content": [{"type": "input_audio", "input_audio": {}}]}]},
+            "messages.0.content",
+        ),
         ({"messages": [{"role": "user", "content": [{"type": "text"}]}]}, "messages.0.content"),
         ({"messages": [{"role": "user", "content": ["x"]}]}, "messages.0.content"),
         ({"messages": [5]}, "messages.0"),
@@ -283,9 +286,9 @@ def test_error_names_the_invalid_parameter(wrong: dict[str, Any], param: str):
     assert caught.value.param == param
 
 
-def test_error_for_an_image_names_its_position():
-    parts = [{"type": "text", "text": "what is"}, {"type": "image_url", "image_url": {"url": "data:"}}]
-    with pytest.raises(BadParameter, match=r"part 1 of type 'image_url'"):
+def test_error_for_an_unsupported_part_names_its_position():
+    parts = [{"type": "text", "text": "what is"}, {"type": "input_audio", "input_audio": {}}]
+    with pytest.raises(BadParameter, match=r"part 1 of type 'input_audio'"):
         _messages({"role": "user", "content": parts})
 
 

@@ -53,7 +53,7 @@ def test_items_of_one_answer_become_one_message():
     assert (answer["reasoning_content"], answer["content"]) == ("Hm", "I look.")
     calls = [(call["id"], call["function"]["name"], call["function"]["arguments"]) for call in answer["tool_calls"]]
     assert calls == [("a", "goals__add", {"n": 1}), ("b", "patch", {"input": "***"})]
-    assert messages[4] == {"role": "tool", "tool_call_id": "a", "content": "[input_image, which you cannot read]"}
+    assert messages[4] == {"role": "tool", "tool_call_id": "a", "content": "[an image, which you cannot read]"}
 
 
 def test_result_without_a_call_is_told_by_the_user():
@@ -93,7 +93,7 @@ def test_fields_without_effect_and_nulls_are_ignored():
         ({"text": {"format": {"type": "json_schema"}}}, "text.format.schema", False),
         ({"tool_choice": {"type": "function", "name": "news"}, "tools": [WEATHER]}, "tool_choice", False),
         ({"previous_response_id": "resp_1"}, "previous_response_id", False),
-        ({"input": [{"role": "user", "content": [{"type": "input_image"}]}]}, "input.0.content.0", True),
+        ({"input": [{"role": "user", "content": [{"type": "input_file"}]}]}, "input.0.content.0", True),
         ({"input": [{"type": "item_reference", "id": "a"}]}, "input.0", False),
         ({"input": [{"type": "compaction", "id": "a"}]}, "input.0.type", True),
         ({"tools": [SEARCH]}, "tools", True),

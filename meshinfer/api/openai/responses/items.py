@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import Content, image_content, is_image_part, joined
 from meshinfer.api.openai.responses.tools import shown_name
 from meshinfer.api.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.validation import shown, what_is
-from meshinfer.base.long_text import join_in_steps
 
 Item = Mapping[str, Any]
 
@@ -63,7 +63,7 @@ def _joined(messages: Sequence[Item]) -> dict[str, Any]:
     turn = dict(messages[0])
     for name in ("content", "reasoning_content"):
         if texts := [message[name] for message in messages if name in message]:
-            turn[name] = join_in_steps(texts)
+            turn[name] = joined(texts)
     if calls := [call for message in messages for call in message.get("tool_calls", ())]:
         turn["tool_calls"] = calls
     return turn
@@ -77,10 +77,13 @@ def _message(item: Item, path: str) -> dict[str, Any]:
             if role not in ("system", "developer", "user", "assistant"):
                 known = "'system', 'developer', 'user' or 'assistant'"
                 raise BadParameter(f"{path}.role", what_is(f"{path}.role", role), expected=known)
-            return {"role": role, "content": _text(item.get("content"), f"{path}.content")}
+            return {"role": role, "content": _content(item.get("content"), f"{path}.content")}
         case "reasoning":
             given = "content" if item.get("content") else "summary"
-            return _assistant(reasoning_content=_text(item.get(given) or "", f"{path}.{given}", separator="\n"))
+            thoughts = _content(item.get(given) or "", f"{path}.{given}", separator="\n")
+            if not isinstance(thoughts, str):
+                raise BadParameter(f"{path}.{given}", f"'{path}.{given}' has an image", expected="text")
+            return _assistant(reasoning_content=thoughts)
         case "function_call":
             name = shown_name(text_field(item, "name", path), item.get("namespace"))
             return _call(item, path, name, parsed_arguments(text_field(item, "arguments", path) or "{}"))
@@ -88,10 +91,13 @@ def _message(item: Item, path: str) -> dict[str, Any]:
             name = shown_name(text_field(item, "name", path), item.get("namespace"))
             return _call(item, path, name, {"input": text_field(item, "input", path)})
         case "function_call_output" | "custom_tool_call_output":
-            text = _text(item.get("output"), f"{path}.output", separator="\n", in_result=True)
+            text = _content(item.get("output"), f"{path}.output", separator="\n", in_result=True)
             if item.get("call_id") is None and item.get("name") is not None:
                 # A notification from the client, such as a new goal, sent as a result without a call.
-                return {"role": "user", "content": f"{shown_name(item['name'], item.get('namespace'))}: {text}"}
+                return {
+                    "role": "user",
+                    "content": joined([f"{shown_name(item['name'], item.get('namespace'))}: ", text]),
+                }
             return {"role": "tool", "tool_call_id": text_field(item, "call_id", path), "content": text}
         case kind:
             what = f"'{path}' is of type {shown(kind)}"
@@ -107,15 +113,15 @@ def _assistant(**fields: Any) -> dict[str, Any]:
     return {"role": "assistant", "content": "", **fields}
 
 
-def _text(content: Any, path: str, *, separator: str = "", in_result: bool = False) -> str:
+def _content(content: Any, path: str, *, separator: str = "", in_result: bool = False) -> Content:
     if isinstance(content, str):
         return content
     if not isinstance(content, list):
         raise BadParameter(path, what_is(path, content), expected="text or a list of parts")
-    return join_in_steps(list(_part_texts(content, path, in_result=in_result)), separator)
+    return joined(_parts(content, path, in_result=in_result), separator)
 
 
-def _part_texts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[str]:
+def _parts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[Content]:
     for index, part in enumerate(parts):
         where = f"{path}.{index}"
         kind = part.get("type") if isinstance(part, Mapping) else None
@@ -123,10 +129,12 @@ def _part_texts(parts: list[Any], path: str, *, in_result: bool) -> Iterator[str
             yield text_field(part, "text", where)
         elif kind == "refusal":
             yield text_field(part, "refusal", where)
+        elif is_image_part(part):
+            yield image_content(part, where, in_result=in_result)
         elif not isinstance(kind, str):
             raise BadParameter(where, f"'{where}' is {shown(part)}", expected="a part with a type and a text")
         elif in_result:
             yield f"[{kind}, which you cannot read]"
         else:
             what = f"'{where}' is of type {shown(kind)}"
-            raise UnsupportedParameter(where, what, expected="text", do="remove it: only text input is supported")
+            raise UnsupportedParameter(where, what, expected="text or an image", do="remove it")

@@ -16,6 +16,7 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.dialect import Dialect, GenerationInput, RequestFacts
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import sources_in
 from meshinfer.api.large_json import to_json_in_steps
 from meshinfer.api.openai.request import answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages
@@ -146,12 +147,18 @@ class ResponsesApi(Endpoints):
             answer_format=answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
         )
-        size_bytes = len(to_json_in_steps(new)) + (previous.size_bytes if previous else 0)
+        image_bytes = dict(previous.image_bytes) if previous else {}
+        new_image_bytes = sum(len(image.data) for image in sources_in(asked.messages)) - sum(image_bytes.values())
+        if new_image_bytes:
+            image_bytes[facts.request_id] = new_image_bytes
+        size_bytes = len(to_json_in_steps(new)) - new_image_bytes + (previous.size_bytes if previous else 0)
 
         def keep(response: Mapping[str, Any]) -> None:
             if parsed.store:
                 output: Sequence[Item] = response["output"]
-                self._memory.keep(Remembered(response, (*items, *output), size_bytes + len(to_json(output))))
+                self._memory.keep(
+                    Remembered(response, (*items, *output), size_bytes + len(to_json(output)), image_bytes)
+                )
 
         dialect = ResponsesDialect(
             facts.request_id,

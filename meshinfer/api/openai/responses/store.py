@@ -5,9 +5,9 @@ The oldest are evicted first. They are lost when the agent exits, and other node
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from meshinfer.api.errors import BadParameter, NotFound
@@ -15,6 +15,8 @@ from meshinfer.base.units import MIB
 
 MEMORY_BYTES = 64 * MIB
 """A conversation of an agent has 0.1 to 1 MB. Each of its responses counts with all that came before it."""
+IMAGE_MEMORY_BYTES = 128 * MIB
+"""For images, of which each counts once: about 25 photos as base64."""
 
 _DO = "send the whole conversation in 'input'"
 
@@ -34,14 +36,18 @@ class Remembered:
     items: tuple[Mapping[str, Any], ...]
     """The conversation up to its end, without instructions."""
     size_bytes: int
-    """Size of `items`."""
+    """Size of `items`, without their images."""
+    image_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Size of their images, by the request that sent them. Later responses share these."""
 
 
 class ResponseMemory:
     """By the id of the response. Used from several threads."""
 
-    def __init__(self, limit_bytes: int = MEMORY_BYTES) -> None:
-        self._limit_bytes = limit_bytes
+    def __init__(self, limit_bytes: int = MEMORY_BYTES, image_limit_bytes: int = IMAGE_MEMORY_BYTES) -> None:
+        self._limit_bytes, self._image_limit_bytes = limit_bytes, image_limit_bytes
+        self._image_users = Counter[tuple[str, int]]()
+        """The number of responses that have each entry of `image_bytes`."""
         self._size_bytes = 0
         self._by_id: OrderedDict[str, Remembered] = OrderedDict()
         self._items: dict[str, Mapping[str, Any]] = {}
@@ -49,11 +55,16 @@ class ResponseMemory:
 
     def keep(self, remembered: Remembered) -> None:
         """Store a response, and evict the oldest ones beyond the limit."""
+        if sum(remembered.image_bytes.values()) > self._image_limit_bytes:
+            return
+        self._image_users.update(remembered.image_bytes.items())
         self._by_id[remembered.response["id"]] = remembered
         self._items |= {item["id"]: item for item in remembered.response["output"]}
         self._size_bytes += remembered.size_bytes
         while self._size_bytes > self._limit_bytes:
             self.forget(next(iter(self._by_id)))
+        while sum(size_bytes for _, size_bytes in self._image_users) > self._image_limit_bytes:
+            self.forget(next(key for key, each in self._by_id.items() if each.image_bytes))
 
     def previous(self, response_id: str) -> Remembered:
         """The response that a request continues.
@@ -95,4 +106,6 @@ class ResponseMemory:
         """Remove the response with this id. Raises NotFound."""
         for item in self.get(response_id)["output"]:
             del self._items[item["id"]]
-        self._size_bytes -= self._by_id.pop(response_id).size_bytes
+        forgotten = self._by_id.pop(response_id)
+        self._size_bytes -= forgotten.size_bytes
+        self._image_users -= Counter(forgotten.image_bytes.items())

@@ -1,0 +1,189 @@
+"""Decodes an image as people have it into one that every vision encoder takes: upright, opaque, 8-bit sRGB. Pure.
+
+The pixels only change where they have to, so a model sees the same as with its own library. A JPEG file that needs no change
+only loses its metadata. Other images become PNG, or JPEG if they are scaled down.
+"""
+
+from __future__ import annotations
+
+import binascii
+import hashlib
+import io
+import math
+import re
+from contextlib import suppress
+from urllib.parse import unquote_to_bytes
+
+import pi_heif
+from PIL import ExifTags, ImageCms
+from PIL import Image as Pillow
+
+from meshinfer.base.errors import BadInput
+from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image
+
+MAX_PIXELS = 8192 * 8192
+"""Decoding so many takes up to 600 MB."""
+MAX_JPEG_PIXELS = 4 * MAX_PIXELS
+"""Phones take photos of 200 megapixels. A baseline JPEG is scaled while it is decoded, so it takes less memory."""
+LOW_DETAIL_SIDE = 512
+"""As in OpenAI's API."""
+_MAX_SIDE = 16_384
+
+pi_heif.register_heif_opener(thumbnails=False, depth_images=False, aux_images=False)
+Pillow.init()
+Pillow.MAX_IMAGE_PIXELS = None  # `_open` has the limits
+_FORMATS = [name for name in ("JPEG", "PNG", "WEBP", "GIF", "AVIF", "HEIF", "BMP", "TIFF") if name in Pillow.OPEN]
+"""Not all of Pillow's: some run other programs."""
+_EXPECTED = "PNG, JPEG, WebP, GIF, HEIC, AVIF, BMP or TIFF"
+
+_TURNS = {
+    2: Pillow.Transpose.FLIP_LEFT_RIGHT,
+    3: Pillow.Transpose.ROTATE_180,
+    4: Pillow.Transpose.FLIP_TOP_BOTTOM,
+    5: Pillow.Transpose.TRANSPOSE,
+    6: Pillow.Transpose.ROTATE_270,
+    7: Pillow.Transpose.TRANSVERSE,
+    8: Pillow.Transpose.ROTATE_90,
+}
+"""By EXIF's orientation."""
+
+_DATA_URL = re.compile(r"\s*data:([^,]{0,256}),", re.IGNORECASE)
+_URL_SAFE = bytes.maketrans(b"-_", b"+/")
+_METADATA_MARKERS = frozenset((*range(0xE1, 0xEE), 0xEF, 0xFE))
+"""JPEG's comments and application segments, except JFIF's and Adobe's, which name the colour space."""
+
+
+def file_in(text: str) -> bytes:
+    """The file in a data URL or in base64, which may be wrapped, URL-safe or unpadded. The media type is often wrong, and ignored.
+
+    Raises:
+        BadInput: it is neither.
+    """
+    url = _DATA_URL.match(text)
+    data = text[url.end() if url else 0 :].encode(errors="replace")
+    data = unquote_to_bytes(data) if b"%" in data else data
+    digits = data.translate(_URL_SAFE, b" \t\r\n").rstrip(b"=")
+    try:
+        return binascii.a2b_base64(digits + b"=" * (-len(digits) % 4), strict_mode=True)
+    except binascii.Error:
+        if url and "base64" not in url[1].lower():
+            return data
+        raise BadInput("is not valid base64", do="send the file's content as base64, not its name") from None
+
+
+def decode(file: bytes, *, is_low_detail: bool = False) -> Image:
+    """The first frame of an image file.
+
+    Raises:
+        BadInput: it is no image, is damaged, or has too many pixels. The text continues a sentence about the image.
+    """
+    try:
+        return _decode(file, is_low_detail)
+    except BadInput:
+        raise
+    except Pillow.UnidentifiedImageError:
+        raise BadInput("is not an image in a known format", expected=_EXPECTED) from None
+    except MemoryError:
+        raise BadInput("does not fit into this node's free memory", do="send a smaller image") from None
+    except Exception as error:  # each decoder has its own errors for a damaged file
+        raise BadInput(f"is damaged: {str(error).strip()[:200]}", do="save it again") from error
+
+
+def _decode(file: bytes, is_low_detail: bool) -> Image:
+    picture: Pillow.Image = _open(file)
+    is_plain_jpeg = picture.format in ("JPEG", "MPO") and picture.mode == "RGB"
+    size = _fitting_size(*picture.size, LOW_DETAIL_SIDE if is_low_detail else _MAX_SIDE)
+    if is_scaled := size != picture.size:
+        picture.draft(None, size)
+    picture.load()
+    turn, profile = _turn_of(picture), _profile_of(picture)
+    if is_plain_jpeg and not (is_scaled or turn is not None or profile):
+        data = _without_metadata(file)
+        if 0 < len(data) <= MAX_IMAGE_BYTES:
+            return Image(hashlib.sha256(data).digest(), *size, data)
+    picture = _with_8_bits(picture)
+    if is_scaled:
+        picture = picture.resize(size, Pillow.Resampling.LANCZOS, reducing_gap=2.0)
+    picture = _as_srgb(picture, profile)
+    if turn is not None:
+        picture = picture.transpose(turn)
+    picture.info = {}
+    out = io.BytesIO()
+    if is_scaled:
+        picture.save(out, "JPEG", quality=95, subsampling=0)  # a fifth of PNG's size, and coloured text stays sharp
+    else:
+        picture.save(out, "PNG", compress_level=1)
+    return Image(hashlib.sha256(out.getbuffer()).digest(), *picture.size, out.getvalue())
+
+
+def _open(file: bytes) -> Pillow.Image:
+    """Reads only the header."""
+    picture = Pillow.open(io.BytesIO(file), formats=_FORMATS)
+    is_baseline_jpeg = picture.format in ("JPEG", "MPO") and not picture.info.get("progressive")
+    most = MAX_JPEG_PIXELS if is_baseline_jpeg else MAX_PIXELS
+    if picture.width * picture.height > most:
+        what = f"has {picture.width} x {picture.height} pixels"
+        raise BadInput(what, expected=f"at most {most // 10**6} megapixels", do="scale it down")
+    return picture
+
+
+def _fitting_size(width: int, height: int, max_side: int) -> tuple[int, int]:
+    scale = min(1.0, math.sqrt(MAX_IMAGE_PIXELS / (width * height)))
+    if scale * max(width, height) > max_side:
+        return max(1, width * max_side // max(width, height)), max(1, height * max_side // max(width, height))
+    return max(1, int(width * scale)), max(1, int(height * scale))
+
+
+def _turn_of(picture: Pillow.Image) -> Pillow.Transpose | None:
+    with suppress(Exception):  # viewers show an image with damaged EXIF data, too
+        return _TURNS.get(picture.getexif().get(ExifTags.Base.Orientation, 1))
+    return None
+
+
+def _profile_of(picture: Pillow.Image) -> ImageCms.ImageCmsProfile | None:
+    """Its colour profile, unless that is sRGB or damaged."""
+    with suppress(OSError, TypeError, ImageCms.PyCMSError):
+        if data := picture.info.get("icc_profile"):
+            profile = ImageCms.ImageCmsProfile(io.BytesIO(data))
+            return None if "srgb" in ImageCms.getProfileDescription(profile).lower() else profile
+    return None
+
+
+def _with_8_bits(picture: Pillow.Image) -> Pillow.Image:
+    """In mode L, RGB, RGBA or CMYK."""
+    if picture.mode.startswith(("I", "F")):  # `convert` would clip these to white
+        numbers = picture.convert("F")
+        highest = 65535 if picture.mode.startswith("I;16") else numbers.getextrema()[1]
+        scale = 255 / highest if isinstance(highest, int | float) and highest > 0 else 1
+        return numbers.point(lambda value: value * scale + 0.5).convert("L")
+    mode = "RGBA" if picture.has_transparency_data else picture.mode if picture.mode in ("L", "CMYK") else "RGB"
+    return picture if picture.mode == mode else picture.convert(mode)
+
+
+def _as_srgb(picture: Pillow.Image, profile: ImageCms.ImageCmsProfile | None) -> Pillow.Image:
+    """Opaque, on white."""
+    if profile:
+        mode = "RGBA" if picture.mode == "RGBA" else "RGB"
+        with suppress(ImageCms.PyCMSError):  # the profile is for other channels
+            picture = (
+                ImageCms.profileToProfile(picture, profile, ImageCms.createProfile("sRGB"), outputMode=mode) or picture
+            )
+    if picture.mode != "RGBA":
+        return picture.convert("RGB")
+    white = Pillow.new("RGB", picture.size, "white")
+    white.paste(picture, mask=picture)
+    return white
+
+
+def _without_metadata(jpeg: bytes) -> bytes:
+    """Also without what follows the image, such as the video of a motion photo. Empty if its structure is unusual."""
+    kept, at = [jpeg[:2]], 2
+    while at + 4 <= len(jpeg) and jpeg[at] == 0xFF and 0xC0 <= (marker := jpeg[at + 1]) < 0xFF:
+        if marker == 0xDA:  # the first scan
+            end = jpeg.find(b"\xff\xd9", at)
+            return b"".join([*kept, jpeg[at : end + 2]]) if end > 0 else b""
+        end = at + 2 + int.from_bytes(jpeg[at + 2 : at + 4], "big")
+        if marker not in _METADATA_MARKERS:
+            kept.append(jpeg[at:end])
+        at = end
+    return b""

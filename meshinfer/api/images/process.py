@@ -1,0 +1,94 @@
+"""The process that decodes images: `python -m meshinfer.api.images.process FD`, and its handle in the agent.
+
+Decoders are C libraries that read untrusted files. In a process of their own they cannot crash the agent or hold its GIL,
+and their memory is freed when the process ends. A request is `(base64 or file, is_low_detail)`, as in `wire.large_values`.
+The reply has the fields of an `Image`, or is an `error_line`.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+import weakref
+from contextlib import suppress
+from dataclasses import astuple
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.system.processes import (
+    SOCKET_ARGUMENT,
+    MessageSocket,
+    error_line,
+    module_command,
+    parent_socket,
+    reported_error,
+    start_child,
+)
+from meshinfer.wire.images import Image
+from meshinfer.wire.large_values import STEP_BYTES, pack, pack_in_steps, receive_value, send_packed
+
+DECODE_SECONDS = 60.0
+"""A HEIC photo of 50 megapixels takes a few seconds."""
+IDLE_SECONDS = 120.0
+"""Without images, the process ends after this time. The next image waits 0.3 s for another one."""
+
+
+class _Child:
+    """One process. It ends when this object is not used any more."""
+
+    def __init__(self) -> None:
+        try:
+            self.process, (end,) = start_child(module_command(__name__, SOCKET_ARGUMENT), sockets=1)
+        except OSError as error:
+            raise MeshinferError(f"no process can be started to decode images: {error}") from error
+        self.connection = MessageSocket(end, STEP_BYTES)
+        weakref.finalize(self, end.close)
+        threading.Thread(target=self.process.wait, name="end of an image process", daemon=True).start()
+
+
+class ImageProcess:
+    """Starts the process when it is needed. For one thread at a time."""
+
+    def __init__(self) -> None:
+        self._child: _Child | None = None
+
+    def decode(self, given: str | bytes, is_low_detail: bool) -> Image:
+        """Decode base64, a data URL or a file. Blocks. Raises the errors of `decoding.decode`."""
+        request = pack_in_steps((given, is_low_detail))
+        for _ in range(2):  # the process may have ended because it was idle
+            child, self._child = self._child or _Child(), None
+            try:
+                send_packed(child.connection, request)
+                if not child.connection.poll(DECODE_SECONDS):
+                    child.process.kill()
+                    raise BadInput(f"was not decoded within {DECODE_SECONDS:.0f} s", do="send a smaller image")
+                reply = receive_value(child.connection)
+            except (EOFError, OSError):
+                continue
+            self._child = child
+            if isinstance(reply, str):
+                raise reported_error(reply) or RuntimeError(reply)
+            return Image(*reply)
+        raise BadInput("ended the process that decodes images", do="save it again, or check this node's free memory")
+
+
+def main() -> None:
+    from meshinfer.api.images.decoding import decode, file_in  # noqa: PLC0415 - the agent does not load Pillow
+
+    def reply(given: str | bytes, is_low_detail: bool) -> bytes:
+        try:
+            return pack(
+                astuple(decode(file_in(given) if isinstance(given, str) else given, is_low_detail=is_low_detail))
+            )
+        except BadInput as error:
+            return pack(error_line(error))
+
+    warnings.simplefilter("ignore")  # about clients' files, which the operator cannot fix
+    connection = MessageSocket(parent_socket(sys.argv[1]), STEP_BYTES)
+    with suppress(EOFError, OSError):  # the agent is gone
+        while connection.poll(IDLE_SECONDS):
+            send_packed(connection, reply(*receive_value(connection)))
+
+
+if __name__ == "__main__":
+    main()

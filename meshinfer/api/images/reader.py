@@ -1,0 +1,114 @@
+"""Turns the images of a request into `Image`s, within limits.
+
+Clients resend all images of a conversation with every turn, so the latest ones are cached by the hash of what was sent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import OrderedDict
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+
+import trio
+
+from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.images.parts import ImageSource
+from meshinfer.api.images.process import ImageProcess
+from meshinfer.base.errors import BadInput
+from meshinfer.base.long_text import pieces_of
+from meshinfer.base.units import MIB, format_bytes
+from meshinfer.wire.images import MAX_IMAGES, Image
+
+MAX_FILE_BYTES = 64 * MIB
+"""A photo of 200 megapixels has up to 50 MB."""
+MAX_REQUEST_BYTES = 256 * MIB
+"""For all decoded images of a request, which stay in memory until it ends. Small files can decode to 12 MB each."""
+CACHE_BYTES = 64 * MIB
+"""About 40 photos or 100 screenshots."""
+_CACHED_IMAGES = 8 * MAX_IMAGES
+
+_SCHEME = re.compile(r"\s{0,16}([a-z][a-z0-9+.-]{0,16})://", re.IGNORECASE)
+
+
+class ImageReader:
+    """Reads the images of all requests of a node. They take turns, image by image."""
+
+    def __init__(self, *, fetches_urls: bool = False) -> None:
+        self._fetches_urls = fetches_urls
+        self._process = ImageProcess()
+        self._decoding = trio.CapacityLimiter(1)
+        self._fetching = trio.CapacityLimiter(4)
+        """Bounds the memory of files that wait for the decoder."""
+        self._cache: OrderedDict[bytes, Image] = OrderedDict()
+        """Most recently used last."""
+
+    async def read(self, sources: Sequence[ImageSource]) -> list[Image]:
+        """One image for each source.
+
+        Raises:
+            BadParameter: one cannot be used, or they exceed a limit. The error names the image.
+        """
+        if len(sources) > MAX_IMAGES:
+            what = f"the request has {len(sources)} images"
+            raise BadParameter(
+                sources[MAX_IMAGES].param, what, expected=f"at most {MAX_IMAGES}", do="remove the oldest"
+            )
+        for source in sources:
+            self._check(source)
+        images: list[Image] = []
+        for source in sources:
+            images.append(await self._read(source))
+            if _size_bytes(images) > MAX_REQUEST_BYTES:
+                what = f"the decoded images have more than {format_bytes(MAX_REQUEST_BYTES)}"
+                raise BadParameter(source.param, what, do="send fewer or smaller images")
+        return images
+
+    def _check(self, source: ImageSource) -> None:
+        name, url = source.param, _SCHEME.match(source.data)
+        if url and url[1].lower() not in ("http", "https"):
+            raise UnsupportedParameter(name, f"'{name}' is a {url[1]} URL", do="send the image as base64")
+        if url and not self._fetches_urls:
+            raise UnsupportedParameter(
+                name,
+                f"'{name}' is a URL, and this node does not fetch URLs",
+                do="send the image as base64, or start the node with `meshinfer up --fetch-image-urls`",
+            )
+        if (size_bytes := len(source.data) * 3 // 4) > MAX_FILE_BYTES:
+            what = f"'{name}' has {format_bytes(size_bytes)}"
+            raise BadParameter(name, what, expected=f"at most {format_bytes(MAX_FILE_BYTES)}", do="scale it down")
+
+    async def _read(self, source: ImageSource) -> Image:
+        try:
+            if not _SCHEME.match(source.data):
+                return await self._decoded(source.data, source.is_low_detail)
+            urls = await trio.to_thread.run_sync(import_module, "meshinfer.api.images.urls")  # httpx takes 0.1 s
+            async with self._fetching:
+                return await self._decoded(await urls.fetch(source.data.strip(), MAX_FILE_BYTES), source.is_low_detail)
+        except BadInput as error:
+            what = f"the image in '{source.param}' {error.what}"
+            raise BadParameter(source.param, what, expected=error.expected, do=error.do) from None
+
+    async def _decoded(self, given: str | bytes, is_low_detail: bool) -> Image:
+        key = await trio.to_thread.run_sync(_key, given, is_low_detail)
+        image = self._cache.pop(key, None)
+        if image is None:
+            decode = partial(self._process.decode, given, is_low_detail)
+            image = await trio.to_thread.run_sync(decode, abandon_on_cancel=True, limiter=self._decoding)
+        self._cache[key] = image
+        while len(self._cache) > _CACHED_IMAGES or _size_bytes([*self._cache.values()]) > CACHE_BYTES:
+            self._cache.popitem(last=False)
+        return image
+
+
+def _size_bytes(images: Sequence[Image]) -> int:
+    return sum(len(image.data) for image in images)
+
+
+def _key(given: str | bytes, is_low_detail: bool) -> bytes:
+    found = hashlib.sha256(bytes([is_low_detail, isinstance(given, str)]))
+    for piece in (each.encode(errors="replace") for each in pieces_of(given)) if isinstance(given, str) else [given]:
+        found.update(piece)
+    return found.digest()

@@ -1,0 +1,102 @@
+"""Renders conversations with images. Pure.
+
+An image travels through the adaptations of a conversation as a secret word in its message's text. Only the template gets it
+as a part, and what it writes for that part is replaced by the word again. So the text around an image is the template's own.
+
+| the template …                                      | gets image parts in  |
+|-----------------------------------------------------|----------------------|
+| writes every image part                             | all messages         |
+| refuses or drops those of results or system prompts | the user's messages  |
+| knows none, as in many GGUF files                   | no message           |
+
+Elsewhere the word stays in the text, so the image stands where the client put it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from os.path import commonprefix
+from typing import Any
+
+from meshinfer.base.errors import BadInput
+from meshinfer.text.chat_template import Template
+
+
+def image_indexes(messages: Sequence[Mapping[str, Any]]) -> set[int]:
+    """The `index` of each image part."""
+    contents = (content for message in messages if isinstance(content := message.get("content"), list | tuple))
+    return {part.get("index", 0) for content in contents for part in content if _is_image(part)}
+
+
+def _is_image(part: Any) -> bool:
+    return isinstance(part, Mapping) and part.get("type") == "image"
+
+
+class ImageTemplate:
+    """A chat template for messages with the words of images. These are in the rendered text, too."""
+
+    def __init__(self, template: Template, secret: str) -> None:
+        self.source = template.source
+        self._template = template
+        # Only letters and digits, which no filter of a template escapes.
+        self._prefix = f"x{secret.encode().hex()}x"
+        self._word = re.compile(f"{self._prefix}([0-9]+)x")
+
+    def with_words(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
+        """`message` with words in place of its image parts."""
+        if not isinstance(content := message.get("content"), list | tuple):
+            return message
+        parts = [f"{self._prefix}{part.get('index', 0)}x" if _is_image(part) else part for part in content]
+        return {**message, "content": parts}
+
+    def split(self, text: str) -> tuple[list[str], list[int]]:
+        """The texts around the words in `text`, and the index in each word."""
+        pieces = self._word.split(text)
+        return pieces[::2], [int(index) for index in pieces[1::2]]
+
+    @cached_property
+    def image_text(self) -> str:
+        """What the template writes for an image part, without the whitespace around it. Empty if it knows none."""
+        first, last = ({"type": "text", "text": text, "probe_key": ""} for text in ("probe_a", "probe_z"))
+        try:
+            plain, shown = (
+                self._template.render([{"role": "user", "content": parts}])
+                for parts in ([first, last], [first, {"type": "image"}, last])
+            )
+        except BadInput:
+            return ""
+        if "probe_z" not in plain or "probe_key" in plain:  # it ignores a list, or prints it
+            return ""
+        # An image that is moved behind the texts may begin like the marker that follows it.
+        start = min(len(commonprefix([plain, shown])), plain.index("probe_z") + len("probe_z"))  # noqa: RUF071 - no paths
+        return shown[start:].removesuffix(plain[start:]).strip() if shown.endswith(plain[start:]) else ""
+
+    def render(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        tools: Sequence[Any] | None = None,
+        template_arguments: Mapping[str, Any] | None = None,
+    ) -> str:
+        """As `ChatTemplate.render`. The messages must not contain `image_text`."""
+        having = [at for at, message in enumerate(messages) if self._prefix in (message.get("content") or "")]
+        of_user = [at for at in having if messages[at].get("role") == "user"]
+        for chosen in dict.fromkeys(map(tuple, (having, of_user))) if self.image_text else ():
+            given = [self._in_parts(message) if at in chosen else message for at, message in enumerate(messages)]
+            words = [word[0] for at in chosen for word in self._word.finditer(messages[at]["content"])]
+            with suppress(BadInput):
+                rendered = self._template.render(given, tools=tools, template_arguments=template_arguments)
+                first, *others = rendered.split(self.image_text)
+                if len(others) == len(words):
+                    return first + "".join(word + text for word, text in zip(words, others, strict=True))
+        return self._template.render(messages, tools=tools, template_arguments=template_arguments)
+
+    def _in_parts(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
+        parts: list[dict[str, str]] = []
+        for at, text in enumerate(self.split(message["content"])[0]):
+            parts += [{"type": "image"}] if at else []
+            parts += [{"type": "text", "text": text}] if text else []
+        return {**message, "content": parts}
