@@ -29,7 +29,7 @@ pytest.importorskip("mlx_vlm")
 
 MAIN = ("qwen3_5", "gemma4")
 CLOSE = 1e-4
-FURTHER = (7, 50, 3, 99, 21)
+FURTHER = (7, 50, 3, 77, 21)
 WIDE, TALL = noise_image(56, 24), noise_image(24, 40, seed=1)
 
 Models = Callable[..., Reference]
