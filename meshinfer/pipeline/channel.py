@@ -20,6 +20,7 @@ from meshinfer.transport.arrivals import Arrival, Arrivals
 from meshinfer.transport.tls import SecureSocket
 from meshinfer.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 from meshinfer.wire.messages import ChannelRole
+from meshinfer.wire.records import RUNNER_RECORDS, RunnerRecord
 
 OUTBOX_FRAMES: dict[ChannelRole, int] = {
     # There are at most 32 micro-batches (`planning.cost.IN_FLIGHT`): 64 waiting frames mean a bug or a stalled peer.
@@ -217,3 +218,8 @@ class Channel:
                 for piece in pieces:
                     self._secure.send_all(piece)
             self._outbox.task_done()
+
+
+def send_record(origin: Channel, record: RunnerRecord) -> bool:
+    """Send a record to an origin. See `Channel.send`."""
+    return origin.send(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record)))

@@ -7,7 +7,8 @@ is written by one thread, without a lock; a heartbeat may mix values that are a 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 
 from meshinfer.pipeline.step_timeout import context_factor
@@ -46,6 +47,7 @@ class RunnerCounters:
     """The time in seconds. Simulations have a virtual one."""
     cached_tokens: int = field(default=0, kw_only=True)
     restoring_bytes: int = field(default=0, kw_only=True)
+    is_encoding: bool = field(default=False, kw_only=True)
     _computing_since: float = 0.0
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
@@ -79,6 +81,17 @@ class RunnerCounters:
             self.step_seconds += weight * (seconds - self.step_seconds)
             self.computing_seconds += weight * (computing - self.computing_seconds)
             self._decode_context_tokens += weight * (self._busy_context_tokens - self._decode_context_tokens)
+
+    @contextmanager
+    def encoding(self) -> Generator[None]:
+        """A context for work of the vision encoder. Its time says nothing about steps."""
+        self.is_encoding = True
+        self.begin_step(0)
+        try:
+            yield
+        finally:
+            self.be_idle()
+            self.is_encoding = False
 
     def wait(self) -> None:
         """The current step waits for another node: this time does not count as busy."""

@@ -17,6 +17,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, find_engine, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
+from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import DraftCounts, GrammarReady, RunnerRecord, SessionFailed, Token, UseGrammar
 from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepControl
 
@@ -138,7 +139,8 @@ class LastStage:
             if row.needs_history:
                 if position > len(row.seen):
                     raise ProtocolError(f"tokens from position {position}", expected=f"from {len(row.seen)} at most")
-                row.seen[position:] = ids[:count]  # a recall step has brought all earlier tokens
+                # A recall step has brought all earlier tokens.
+                row.seen[position:] = with_placeholders(ids[:count], row.start.images, position)
         if not control.samples:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:

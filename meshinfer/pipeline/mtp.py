@@ -21,6 +21,7 @@ from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
+from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.steps import StepAnswer, StepControl
 
 
@@ -91,10 +92,11 @@ def with_draft_tokens(
     ((session, position, _),) = control.rows
     if (trace := stage.sessions.running(session)) is None:
         return answer
-    head.follow(trace.tokens)
+    text = with_placeholders(trace.tokens, trace.images)
+    head.follow(text)
     if not (control.wanted_drafts and answer.tokens) or (start := last_stage.start_of(session)) is None:
         return answer
-    tokens = [*trace.tokens[: position + len(answer.tokens)], answer.tokens[-1].token_id]
+    tokens = [*text[: position + len(answer.tokens)], answer.tokens[-1].token_id]
     sampling, prompt_tokens = replace(start.sampling, top_logprobs=-1), start.prompt_tokens - start.emitted
     most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - len(tokens) - 1)
 

@@ -28,6 +28,8 @@ class PendingStep:
     """Its whole time in the pipeline is typical: there was no other step, or all were decode steps."""
     follows_chunk: bool = False
     """It was issued while a prefill chunk was in flight."""
+    is_overlooked: bool = False
+    """The first stage has encoded an image meanwhile. Only the time of its own part is known."""
     seconds: float = 0.0
     """Once it is answered. A chunk's time in the slowest stage; else its time in the pipeline, but not behind chunks."""
 
@@ -85,6 +87,11 @@ class PendingSteps:
         for pending in self._steps:
             pending.tells_time = False
 
+    def overlook(self) -> None:
+        """The first stage has spent a time of any length on something else, so the steps in flight are not measured."""
+        for pending in self._steps:
+            pending.tells_time, pending.is_overlooked = False, True
+
     def answered(self, step: int, now: float) -> PendingStep:
         """Remove the oldest step and measure it.
 
@@ -97,7 +104,9 @@ class PendingSteps:
         pending = self._steps.popleft()
         control = pending.control
         # Exclude cache lookups, resume steps and speculative steps from the timeout's averages.
-        if control.cache and not (control.recalls or control.parts or control.has_draft_tokens):
+        if control.cache and not (
+            control.recalls or control.parts or control.has_draft_tokens or pending.is_overlooked
+        ):
             # Answers to decode steps may arrive together, so only the whole time says something.
             since = pending.sent_at if pending.is_decode else max(pending.sent_at, self._answered_at)
             self.timeout.observe(
@@ -108,6 +117,8 @@ class PendingSteps:
             if not pending.follows_chunk:
                 pending.seconds /= control.parts.count("compute") or self._stages
             pending.seconds = max(pending.seconds, pending.sent_at - pending.issued_at)
+        if pending.is_overlooked:
+            pending.seconds = pending.sent_at - pending.issued_at
         if pending.chunk_tokens or control.restore:
             self._chunk_answered_at = now
         self._answered_at = now

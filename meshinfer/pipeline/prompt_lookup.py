@@ -11,9 +11,10 @@ If it loses time all the same, `LookupBudget` pauses it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle, islice
+from itertools import cycle, islice, takewhile
 
 from meshinfer.pipeline.draft_length import StepTimes
+from meshinfer.wire.images import FIRST_IMAGE_ID
 
 LOOKED_UP_TOKENS = 5
 """A passage counts as repeated after this many equal tokens. With 3, rejected drafts make prose 3 % slower on a single CPU, and
@@ -103,4 +104,5 @@ class PromptLookup:
             return []
         following = self._tokens[self._source : self._source + MOST_GUESSED]
         # If the sequence ends there, the passage repeats itself, and will go on doing so.
-        return list(islice(cycle(following), min(1 + 2 * self._repeated, MOST_GUESSED)))
+        text = takewhile(lambda token_id: token_id < FIRST_IMAGE_ID, cycle(following))
+        return list(islice(text, min(1 + 2 * self._repeated, MOST_GUESSED)))

@@ -29,7 +29,9 @@ from itertools import pairwise
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.batching import CacheHandle
+from meshinfer.pipeline.image_positions import indivisible
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
+from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import DiskRestore, Kept, Part, Stored
 
 MOST_RESTORES = 8
@@ -60,7 +62,14 @@ class ResumePlan:
     """Tokens that every stage holds after these steps."""
 
 
-def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: int, least: int = 0) -> ResumePlan:
+def plan_resuming(
+    kept: Sequence[Kept],
+    stages: int,
+    tokens: int,
+    chunk_tokens: int,
+    least: int = 0,
+    images: Sequence[PromptImage] = (),
+) -> ResumePlan:
     """The steps with the least computation after which all stages hold the same number of tokens.
 
     Args:
@@ -69,6 +78,7 @@ def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: 
         tokens: number of the session's tokens. The last stage always computes the last one, for its logits.
         chunk_tokens: most tokens of one step.
         least: all stages must hold at least that many tokens.
+        images: of the session. A step is extended to the end of a bidirectional run; no stage reports a position within one.
 
     Raises:
         ProtocolError: the reports contradict the session or the number of stages.
@@ -79,8 +89,8 @@ def plan_resuming(kept: Sequence[Kept], stages: int, tokens: int, chunk_tokens: 
         starts.insert(0, _for_outputs(_without_last(stage, tokens), starts[0]))
     # A stage restores a snapshot only with a step that it computes.
     restored = (start + 1 for start, stage in zip(starts, kept, strict=True) if 0 < start < stage.lowest)
-    position = max(*starts, *restored, least)
-    edges = {*starts, position, *range(min(starts), position, chunk_tokens)}
+    position = indivisible(images, max(*starts, *restored, least)).stop
+    edges = {*starts, position, *(indivisible(images, at).stop for at in range(min(starts), position, chunk_tokens))}
     if position == tokens:
         edges.add(tokens - 1)
     steps = (ResumeStep(a, b, _parts(starts, a), samples=b == tokens) for a, b in pairwise(sorted(edges)))
@@ -181,6 +191,7 @@ class ResumedSession:
     """Tokens of the plan's next step that were sent as shorter steps."""
     restore: DiskRestore | None = None
     """What the stages are to read before there is a plan, until that is sent."""
+    images: Sequence[PromptImage] = ()
     _kept: Sequence[Kept] = ()
     _restores: int = 0
 
@@ -192,7 +203,7 @@ class ResumedSession:
             seconds = sum(map(_compute_seconds, kept, positions))
             self.restore = DiskRestore(session, positions, min(max(seconds, LEAST_READ_SECONDS), MOST_READ_SECONDS))
         else:
-            self.plan = plan_resuming(kept, stages, tokens, chunk_tokens)
+            self.plan = plan_resuming(kept, stages, tokens, chunk_tokens, images=self.images)
 
     def restored(self, restore: DiskRestore, reports: Sequence[Kept], tokens: int, chunk_tokens: int) -> None:
         """As `recalled`, with new reports of the stages that have read."""
@@ -215,6 +226,11 @@ class ResumedSession:
             return None
         step = self.plan.steps[self.sent_steps]
         return replace(step, start=step.start + self.sent_tokens)
+
+    @property
+    def computes_from(self) -> int | None:
+        """Where the plan's next step begins, if the first stage computes it."""
+        return step.start if (step := self.next_step) and step.parts[0] == "compute" else None
 
     def take_step(self, most_tokens: int) -> ResumeStep:
         """Count `next_step` as sent, or its first `most_tokens` tokens. A step that samples has only one."""

@@ -24,6 +24,9 @@ stage first reports what it has (a cache lookup, or *recall*). Stages restore wh
 (`pipeline.resume`), one chunk per turn while the others run on; then the session joins a micro-batch. Chunks end where the stages
 take snapshots (`pipeline.snapshots`).
 
+**Images.** A prompt that has reached an image spends its turns on the vision encoder until the features are there
+(`pipeline.image_encoding`). Chunks end where `pipeline.image_positions` allows.
+
 **Errors.** A session that fails ends alone. A lost neighbour ends every session: `PipelineBroken`.
 """
 
@@ -31,16 +34,19 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 
-from meshinfer.base.errors import ProtocolError
+from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.batching import Forward, MicroBatches
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.chunk_size import ChunkSize
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.fair_share import FairShare, Turn
+from meshinfer.pipeline.image_encoding import ImageEncoding
+from meshinfer.pipeline.image_positions import hit_end, step_tokens
 from meshinfer.pipeline.mtp import HeadDrafting
 from meshinfer.pipeline.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.resume import ResumedSession
@@ -51,8 +57,8 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSessions
 from meshinfer.planning.kv_pool import KvPool, PoolClaim
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
-from meshinfer.wire.frames import Frame, FrameKind
-from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, RunnerRecord, SessionFailed
+from meshinfer.wire.images import with_placeholders
+from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import MAX_STARTED, Kept, SessionStart, StepAnswer, StepControl
 
@@ -81,6 +87,7 @@ class FirstStage:
         wait: handles one message, which may call any method but `turn`; False if none came within that many seconds.
             Like `run_step`, it raises PipelineBroken.
         clock: the time in seconds.
+        encoding: a context for each call of the vision encoder.
     """
 
     def __init__(
@@ -90,6 +97,7 @@ class FirstStage:
         run_step: Callable[[int, StepControl, Array | None], None],
         wait: Callable[[float], bool],
         clock: Callable[[], float] = lambda: time.monotonic(),  # noqa: PLW0108 - simulations replace `time`
+        encoding: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         self._now = clock
         self._load = load
@@ -98,7 +106,8 @@ class FirstStage:
         self._wait = wait
         self._max_running = min(load.placement.concurrency, stepper.max_rows)
         self._stages = len(load.placement.stages)
-        self._waiting = WaitingSessions(load, stepper.vocab_size)
+        self._waiting = WaitingSessions(load, stepper.vocab_size, takes_images=stepper.vision is not None)
+        self.images = ImageEncoding(stepper, encoding)
         self._running: dict[int, ScheduledSession] = {}
         """By number: exactly the sessions that are in a micro-batch, are being prefilled or are being resumed."""
         self._resuming: dict[int, ResumedSession] = {}
@@ -171,7 +180,7 @@ class FirstStage:
     def open(self, record: OpenSession, channel: Channel) -> None:
         """Queue a session for its origin, or tell the origin why it is refused."""
         if refusal := self._waiting.refusal(record, self._running.values()):
-            _send(channel, SessionFailed(record.session_id, *refusal))
+            send_record(channel, SessionFailed(record.session_id, *refusal))
             return
         self._numbers += 1
         has_begun = record.emitted > 0 or (record.resumed and self._is_kept(record))
@@ -189,7 +198,8 @@ class FirstStage:
     def fail_all(self, code: str, what: str) -> None:
         """End every session and tell its origin."""
         for session in (*self._waiting, *self._running.values()):
-            _send(session.channel, SessionFailed(session.record.session_id, code, what))
+            send_record(session.channel, SessionFailed(session.record.session_id, code, what))
+            self.images.remove(session.number)
         self._waiting.clear()
         self._running.clear()
 
@@ -211,6 +221,7 @@ class FirstStage:
                 self._batches.free(resuming.cache)
             del self._running[number]
             self._shares.remove(number)
+            self.images.remove(number)
 
     # --- steps ----------------------------------------------------------------------------------
 
@@ -230,6 +241,8 @@ class FirstStage:
             self._issue(StepControl())
         elif self._pending.awaits_answer and not self._prefill_draft():
             self._wait_for_answer()
+        elif self.images and not self._pending.awaits_answer:
+            self._wait(REPORT_SECONDS)  # for an image's file
 
     def _send_next(self) -> bool:
         """Send the next step, after making room for it in the KV pool. False if an answer has to come first."""
@@ -240,8 +253,12 @@ class FirstStage:
             if (turn := self._next_turn(prompts)) is None:
                 return False
             number = turn[0]
+            if self.images.is_due(number):
+                self._encode(number)
+                return True
             free = self._pool.tokens - sum(self._held_tokens().values()) - self._batches.padding_tokens
-            if free >= (0 if number in self._resuming else len(turn)):
+            least = self._chunk_tokens(number, prompts[number], 1) if number in prompts else len(turn)
+            if free >= (0 if number in self._resuming else least):
                 break
             youngest = max(self._running.values(), key=lambda session: session.age)
             if not (self._batches.reduce_padding() or self._preempt(youngest)):
@@ -249,32 +266,52 @@ class FirstStage:
         if number in self._resuming:
             self._send_resume_step(number)
         elif number in prompts:
-            self._send(self._batches.prefill(number, min(free, self._chunk_tokens(number, prompts[number]))))
+            self._send(self._batches.prefill(number, self._chunk_tokens(number, prompts[number], free)))
         else:
             self._send(self._batches.decode(turn, min(free, max_step_tokens(self._load))))
         return True
 
-    def _next_turn(self, prompts: Collection[int]) -> Turn | None:
+    def _next_turn(self, prompts: Mapping[int, range]) -> Turn | None:
         """Whose step is next. Whatever their shares, micro-batches run between two chunks: no gap is longer than one."""
         batches = self._batches
         if (prompts or self._resuming) and (ahead := batches.ahead()):
             return ahead[0]  # the GPU computes it before any chunk, and a session that joins would make it useless
-        resuming = [number for number, each in self._resuming.items() if each.has_step]
-        turn = self._shares.choose(
-            [*resuming, *prompts], batches.ready(), batches.in_flight(), may_prefill=self._may_prefill
-        )
+        prefills = [*(number for number, each in self._resuming.items() if each.has_step), *prompts]
+        if self.images:
+            starts = {number: at for number, each in self._resuming.items() if (at := each.computes_from) is not None}
+            blocked = self.images.update(starts | {number: positions.start for number, positions in prompts.items()})
+            prefills = [number for number in (*prefills, *self.images.encoding) if number not in blocked]
+        turn = self._shares.choose(prefills, batches.ready(), batches.in_flight(), may_prefill=self._may_prefill)
         return next(iter(batches.ready(waited_for_prompt=True)), turn)
 
-    def _chunk_tokens(self, number: int, positions: range) -> int:
-        left = tokens_to_snapshot(self._running[number].snapshots, positions.start, len(positions))
-        return self._chunks.tokens(positions.start, left, is_shared=self._batches.decoding > 0)
+    def _chunk_tokens(self, number: int, positions: range, most: int, *, computes: bool = True) -> int:
+        """The size of a session's next chunk. Only a bidirectional run may have more than `most` tokens."""
+        session, start = self._running[number], positions.start
+        left = tokens_to_snapshot(
+            session.snapshots, start, self.images.most_tokens(number, positions, computes=computes)
+        )
+        wanted = self._chunks.tokens(start, left, is_shared=self._batches.decoding > 0)
+        return step_tokens(session.record.images, start, min(wanted, most))
+
+    def _encode(self, number: int) -> None:
+        """Run a slice of the vision encoder in place of the session's chunk."""
+        began = self._now()
+        try:
+            self.images.encode(number)
+        except MeshinferError as error:
+            self._fail(number, error.code, str(error)[:2048])
+            self._end([number])
+        self._pending.overlook()
+        self._batches.reads_prompt()
+        self._shares.charge([number], self._now() - began)
+        self._report_progress(self._now())
 
     def _send(self, forward: Forward) -> None:
         self._issue(StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples), forward.tokens)
 
     def run_ahead(self, control: StepControl, tokens: Array) -> None:
         """Submit the decode step after `control`, whose `tokens` are being sampled, if it is likely to be issued as it is."""
-        only = self._batches.only if self._drafting else None
+        only = self._only_text() if self._drafting else None
         if not (
             self._resuming or control.wanted_drafts or (self._drafting and only and self._drafting.is_wanted(*only))
         ):
@@ -285,11 +322,17 @@ class FirstStage:
         if self._head:
             return self._head.guess(number)
         assert self._drafting is not None
-        return self._drafting.guess(number, self._running[number].record, tokens)
+        record = self._running[number].record
+        return self._drafting.guess(number, record, with_placeholders(tokens, record.images))
+
+    def _only_text(self) -> tuple[int, Sequence[int]] | None:
+        """`MicroBatches.only`, as a draft model reads it."""
+        only = self._batches.only
+        return only and (only[0], with_placeholders(only[1], self._running[only[0]].record.images))
 
     def _prefill_draft(self) -> bool:
         """Let the draft model prefill a part of the only session's text. Returns whether it did."""
-        if self._drafting is None or (only := self._batches.only) is None or not self._drafting.read(*only):
+        if self._drafting is None or (only := self._only_text()) is None or not self._drafting.read(*only):
             return False
         self._pending.may_be_noticed_late()
         return True
@@ -382,16 +425,20 @@ class FirstStage:
             self._sampled(pending, answer, now)
         elif control.rows:
             ((number, position, count),) = control.rows
-            self._chunks.observe(position, count, pending.seconds)
+            if not pending.is_overlooked:
+                self._chunks.observe(position, count, pending.seconds)
             if session := self._running.get(number):
                 session.prefilled_tokens = position + count
                 _report(session)
+        self._report_progress(now, pending.sessions)
+
+    def _report_progress(self, now: float, informed: Collection[int] = ()) -> None:
         if now - self._reported_at >= REPORT_SECONDS:
             self._reported_at = now
             for session in self._waiting:
                 _report(session, waiting=True)
             for session in self._running.values():
-                if not session.generated and session.number not in pending.sessions:
+                if not session.generated and session.number not in informed:
                     _report(session)
 
     def _sampled(self, pending: PendingStep, answer: StepAnswer, now: float) -> None:
@@ -433,6 +480,7 @@ class FirstStage:
         record = session.record
         self._running[session.number] = session
         self._shares.add(session.number)
+        self.images.add(session)
         cached = self._cached_length(record)
         session.snapshots = self._snapshots_for(session, cached)
         self._unsent_starts.append(
@@ -454,7 +502,7 @@ class FirstStage:
         )
         others_may_have_it = self._is_newcomer and record.shares_caches and len(record.token_ids) >= LONG_PROMPT_TOKENS
         if record.resumed or cached >= LEAST_SHARED_TOKENS or others_may_have_it:
-            self._resuming[session.number] = ResumedSession(self._batches.set_aside())
+            self._resuming[session.number] = ResumedSession(self._batches.set_aside(), images=record.images)
         else:
             self._batches.insert(session.number, record.token_ids, guesses=record.guesses)
 
@@ -472,7 +520,8 @@ class FirstStage:
             return ()
         tokens = record.token_ids
         held, shared = kept.snapshot_positions(tokens), kept.shared_length(tokens)
-        return choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
+        chosen = choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
+        return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
         """Whether this stage has a hit in memory that saves a session at `position` more time than a cache lookup takes."""
@@ -520,7 +569,8 @@ class FirstStage:
             control = StepControl(cache=cache, rows=rows, recalls=True, looks_on_disk=record.shares_caches)
             self._issue(control, [token_ids])
             return
-        step = resuming.take_step(self._chunk_tokens(number, range(step.start, step.end)))
+        positions, computes = range(step.start, step.end), step.parts[0] == "compute"
+        step = resuming.take_step(self._chunk_tokens(number, positions, len(positions), computes=computes))
         row = (number, step.start, step.end - step.start)
         control = StepControl(cache=cache, rows=(row,), samples=step.samples, parts=step.parts)
         self._batches.reads_prompt()
@@ -557,7 +607,7 @@ class FirstStage:
 
     def _fail(self, number: int, code: str, what: str) -> None:
         if session := self._running.get(number):
-            _send(session.channel, SessionFailed(session.record.session_id, code, what))
+            send_record(session.channel, SessionFailed(session.record.session_id, code, what))
 
 
 def max_step_tokens(load: LoadSeat) -> int:
@@ -568,8 +618,4 @@ def max_step_tokens(load: LoadSeat) -> int:
 
 def _report(session: ScheduledSession, *, waiting: bool = False) -> None:
     record = session.record
-    _send(session.channel, Prefilled(record.session_id, session.prefilled_tokens, len(record.token_ids), waiting))
-
-
-def _send(channel: Channel, record: RunnerRecord) -> None:
-    channel.send(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record)))
+    send_record(session.channel, Prefilled(record.session_id, session.prefilled_tokens, len(record.token_ids), waiting))

@@ -31,7 +31,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Array, EngineChannel, EngineHop
 from meshinfer.pipeline.all_reduce import RankExchange
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
@@ -50,8 +50,9 @@ from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
     ORIGIN_RECORDS,
-    RUNNER_RECORDS,
+    AskLayouts,
     CancelSession,
+    ImageFile,
     OpenSession,
     RunnerRecord,
     SessionFailed,
@@ -150,7 +151,7 @@ class SeatLoop:
             context_tokens=context_tokens,
             snapshots=load.placement.snapshots,
         )
-        self._first_stage = FirstStage(load, stepper, self._run_step, self._wait, self._now) if own == 0 else None
+        self._first_stage = self._new_scheduler() if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stepper.vocab_size, concurrency, grammars, stepper.sampler)
             if own == stages[last][0]
@@ -181,7 +182,7 @@ class SeatLoop:
         """Open channels to other seats, by their name in `_needed_channels`."""
         self._origin_channels: dict[str, Channel] = {}
         """Open channels to origins, by the fingerprint of their certificates."""
-        self._held: list[tuple[Channel, Frame]] | None = None
+        self._held: list[tuple[Channel, RunnerRecord]] | None = None
         """While a step is finished: records that are sent after the answer to the first stage, which waits for it."""
         self._step = 0
         """Number of the last step that arrived."""
@@ -190,6 +191,9 @@ class SeatLoop:
         self._broken = ""
         """Why this instance cannot continue; empty while it can."""
         self._refreshed_at = 0.0
+
+    def _new_scheduler(self) -> FirstStage:
+        return FirstStage(self._load, self._stepper, self._run_step, self._wait, self._now, self._progress.encoding)
 
     @property
     def first_stage(self) -> FirstStage | None:
@@ -285,6 +289,8 @@ class SeatLoop:
                     origin.end("its node has vanished")
             case ClearCache():
                 self._stepper.sessions.forget_all()
+                if self._first_stage is not None:
+                    self._first_stage.images.forget_all()
             case GrammarPrepared():
                 if self._last_stage is not None:
                     self._last_stage.prepared(mail)
@@ -392,22 +398,27 @@ class SeatLoop:
 
     def _receive_record(self, channel: Channel, frame: Frame) -> None:
         record = ORIGIN_RECORDS.decode(frame.control, MAX_RECORD_BYTES)
-        if isinstance(record, OpenSession):
-            if self._first_stage is not None and self._has_all_channels and not self._broken:
-                self._first_stage.open(record, channel)
-            else:
+        if isinstance(record, OpenSession | AskLayouts):
+            if self._first_stage is None or not self._has_all_channels or self._broken:
                 code = "peer_lost" if self._broken else "refused"
                 what = (
                     self._broken
                     or f"seat {self._load.seat_index} takes no sessions; expected the first seat, with all channels open"
                 )
-                channel.send(_record_frame(SessionFailed(record.session_id, code, what[:2048])))
+                send_record(channel, SessionFailed(record.session_id, code, what[:2048]))
+            elif isinstance(record, OpenSession):
+                self._first_stage.open(record, channel)
+            else:
+                self._first_stage.images.send_layouts(record, channel)
+        elif isinstance(record, ImageFile):
+            if self._first_stage is not None:
+                self._first_stage.images.arrived(record, channel)
         elif isinstance(record, UseGrammar):
             if self._last_stage is not None and not self._broken:
                 self._last_stage.use_grammar(channel.peer, record)
             else:
                 what = self._broken or f"seat {self._load.seat_index} is not the last one"
-                channel.send(_record_frame(SessionFailed(record.session_id, "refused", what[:2048])))
+                send_record(channel, SessionFailed(record.session_id, "refused", what[:2048]))
         elif isinstance(record, CancelSession):
             if self._first_stage is not None and not self._broken:
                 self._first_stage.cancel(record.session_id, channel)
@@ -491,8 +502,8 @@ class SeatLoop:
                 self._seat_channels["answers out"].send(Frame(FrameKind.ANSWER, self._load.epoch, step, encode(answer)))
             finally:
                 held, self._held = self._held, None
-                for channel, frame in held:
-                    channel.send(frame)
+                for channel, record in held:
+                    send_record(channel, record)
         self._stepper.record()
         is_decode = control.samples and not control.has_draft_tokens and self._stepper.computes(control)
         self._progress.end_step(decode=is_decode)
@@ -526,8 +537,8 @@ class SeatLoop:
     def _send_record(self, origin: str, record: RunnerRecord) -> bool:
         channel = self._origin_channels.get(origin)
         if channel is None or self._held is None:
-            return channel is not None and channel.send(_record_frame(record))
-        self._held.append((channel, _record_frame(record)))
+            return channel is not None and send_record(channel, record)
+        self._held.append((channel, record))
         return channel.is_open
 
     # --- ends -----------------------------------------------------------------------------------
@@ -564,7 +575,7 @@ class SeatLoop:
                 part.fail_all("peer_lost", why[:2048])
         if self._first_stage is not None:
             # Steps in flight will never be answered: start with an empty scheduler.
-            self._first_stage = FirstStage(self._load, self._stepper, self._run_step, self._wait, self._now)
+            self._first_stage = self._new_scheduler()
         self._progress.busy_since = None
         self._refreshed_at = 0.0
 
@@ -599,7 +610,3 @@ def _tokens_of(control: StepControl) -> int:
     """Prompt tokens in a step, or draft tokens: without fast kernels, each of these takes as long as a decode step."""
     reads = control.has_draft_tokens or not control.samples
     return sum(count for _, _, count in control.rows) if reads else 0
-
-
-def _record_frame(record: RunnerRecord) -> Frame:
-    return Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record))

@@ -27,12 +27,14 @@ from meshinfer.pipeline.block_queue import BlockQueue
 from meshinfer.pipeline.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.block_writer import BlockWriter
 from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.feature_cache import FeatureCache
+from meshinfer.pipeline.image_positions import hit_end, indivisible, step_tokens
 from meshinfer.pipeline.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.snapshots import LEAST_SHARED_TOKENS
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.frames import Tensor
-from meshinfer.wire.images import PromptImage, check_ids
+from meshinfer.wire.images import MAX_BIDIRECTIONAL_TOKENS, PromptImage, check_ids
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
 
 _CAN_READ = 1 << 30
@@ -59,6 +61,7 @@ class PipelineStage(EngineStage):
         """Reads from `disk`."""
         self.image_features: dict[bytes, Features] = {}
         """By digest. On the first stage, `forward` finds the features of each image in its step here."""
+        self.feature_cache = FeatureCache(self.image_features)
         self.token_seconds = 0.0
         """Measured time to prefill a token; 0: unknown."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
@@ -85,7 +88,8 @@ class PipelineStage(EngineStage):
     @property
     def max_payload_bytes(self) -> int:
         """Upper bound for the tensors of one step. The previous stage sends its own float type: at most 4 bytes."""
-        step = 4 * self._max_tokens + sum(4 * math.prod(each.shape(1, self._max_tokens)) for each in self.inputs)
+        tokens = max(self._max_tokens, MAX_BIDIRECTIONAL_TOKENS)
+        step = 4 * tokens + sum(4 * math.prod(each.shape(1, tokens)) for each in self.inputs)
         return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
 
     def images_of(self, session: int) -> Sequence[PromptImage]:
@@ -278,7 +282,10 @@ class PipelineStage(EngineStage):
     def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> bool:
         """Give a session the longest cache hit that all tensor ranks have. Returns whether they can look on disk too."""
         kept = self.sessions.recall(tokens)
-        common = self.least_of_ranks(kept.usable_length(tokens) if kept else 0)
+        usable = kept.usable_length(tokens) if kept else 0
+        while kept and (allowed := hit_end(trace.images, usable)) < usable:
+            usable = kept.reachable(allowed)
+        common = self.least_of_ranks(usable)
         can_go_back = not common or (kept is not None and kept.reachable(common) == common)
         can_read, length = divmod(self.least_of_ranks(_CAN_READ + common if can_go_back else 0), _CAN_READ)
         cache = kept.caches if kept and length else self.new_cache()
@@ -339,13 +346,15 @@ class PipelineStage(EngineStage):
         # Each rank evicts by itself, so the others may lack this one's snapshots.
         earlier = () if self.is_rank else tuple(position for position in trace.snapshots if position < trace.lowest)
         trace.promises_snapshots = bool(earlier)
-        stored = self._stored(trace.lookup) if trace.lookup else None
+        stored = self._stored(trace.lookup, trace.images) if trace.lookup else None
         replays = trace.promised and not start
         return Kept(len(trace.tokens), trace.lowest, replays, start, earlier, stored, self.token_seconds)
 
-    def _stored(self, lookup: DiskLookup) -> Stored | None:
+    def _stored(self, lookup: DiskLookup, images: Sequence[PromptImage]) -> Stored | None:
         """What all tensor ranks can restore from their disks."""
         own = self.reader.positions(lookup.tokens, lookup.most) if self.reader else []
+        ends = [hit_end(images, position) for position in own]
+        own = [end for end in ends if end in own] if self.needs_snapshots else ends
         common: list[int] = []
         while len(common) < MAX_STORED and (latest := self.least_of_ranks(max(own, default=0))):
             if self.least_of_ranks(int(latest in own or not self.needs_snapshots)):
@@ -474,7 +483,11 @@ class PipelineStage(EngineStage):
         if ids.spec.dtype != "int32" or len(ids.spec.shape) != 2:
             raise ProtocolError(f"token ids as {ids.spec}", expected="int32 [rows, length]")
         rows, length = ids.spec.shape
+        started = {start.number: start.images for start in control.started}
+        images = [started[number] if number in started else self.images_of(number) for number, _, _ in control.rows]
         most = self._sessions.pool_tokens if control.recalls else self._max_tokens
+        if len(images) == 1 and images[0]:
+            most = max(most, min(step_tokens(images[0], control.rows[0][1], 1), MAX_BIDIRECTIONAL_TOKENS))
         if rows != len(control.rows) or not 1 <= rows <= self.max_rows or not 1 <= rows * length <= most:
             raise ProtocolError(
                 f"a step of {rows} × {length} tokens for {len(control.rows)} sessions",
@@ -487,7 +500,10 @@ class PipelineStage(EngineStage):
         if alone and (control.recalls * control.samples or [count for _, _, count in control.rows] != [length]):
             raise ProtocolError(f"rows {control.rows} in a step of {length} tokens", expected="one session, whole")
         view = ids.data.cast("i")
-        started = {start.number: start.images for start in control.started}
-        for row, (number, position, count) in enumerate(control.rows):
-            images = started[number] if number in started else self.images_of(number)
-            check_ids(view[row * length : (row + 1) * length], self.vocab_size, images, position, count)
+        if not any(images):
+            check_ids(view, self.vocab_size, (), 0, 0)
+            return
+        for row, (own, (_, position, count)) in enumerate(zip(images, control.rows, strict=True)):
+            if run := indivisible(own, position) or indivisible(own, position + count):
+                raise ProtocolError(f"a step with a part of the image at position {run.start}", expected="all of it")
+            check_ids(view[row * length : (row + 1) * length], self.vocab_size, own, position, count)

@@ -12,7 +12,9 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
+from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.image_positions import check_prompt
 from meshinfer.planning.kv_pool import Age, PoolClaim
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.runner_control import LoadSeat
@@ -76,7 +78,8 @@ class ScheduledSession:
 class WaitingSessions:
     """The sessions of an instance that wait for a slot."""
 
-    def __init__(self, load: LoadSeat, vocab_size: int) -> None:
+    def __init__(self, load: LoadSeat, vocab_size: int, *, takes_images: bool = False) -> None:
+        self._takes_images = takes_images
         self._load = load
         self._vocab_size = vocab_size
         self._queue: deque[ScheduledSession] = deque()
@@ -102,7 +105,10 @@ class WaitingSessions:
                 f"a prompt of {prompt} tokens and {asked} new ones are {prompt + asked}; "
                 f"expected at most {placement.pool_tokens}, the size of this instance's KV cache"
             )
-        greatest = max((*record.token_ids, *(token for token, _ in record.sampling.logit_bias)))
+        if record.images and (why := self._why_no_images(record)):
+            return "bad_input", why
+        text = () if record.images else record.token_ids
+        greatest = max((0, *text, *(token for token, _ in record.sampling.logit_bias)))
         if greatest >= self._vocab_size:
             return "bad_input", f"token id {greatest}; expected ids of the vocabulary, below {self._vocab_size}"
         if record.emitted > prompt:
@@ -120,6 +126,13 @@ class WaitingSessions:
         if len(self._queue) >= (MAX_WAITING_RESUMED if record.resumed else MAX_WAITING):
             return "queue_full", f"{len(open_here) - len(self._queue)} sessions run and {len(self._queue)} wait"
         return None
+
+    def _why_no_images(self, record: OpenSession) -> str:
+        try:
+            check_prompt(record.token_ids, self._vocab_size, record.images)
+        except ProtocolError as error:
+            return str(error)
+        return "" if self._takes_images else "this instance has no vision encoder"
 
     def add(self, session: ScheduledSession) -> None:
         insort_right(self._queue, session, key=lambda each: each.rank)

@@ -29,6 +29,8 @@ MAX_IMAGE_PIXELS = 2048 * 2048
 MAX_IMAGE_BYTES = 16 * 2**20
 """Enough for `MAX_IMAGE_PIXELS` of noise as PNG."""
 MAX_IMAGE_TOKENS = 2**16
+MAX_BIDIRECTIONAL_TOKENS = 1280
+"""Of one bidirectional run, which is one step whatever the size of prefill chunks. Gemma 4 has up to 1,120."""
 
 ImageDigest = Annotated[bytes, sized(32, 32)]
 Side = Annotated[int, between(1, 2**16)]
@@ -98,12 +100,18 @@ PromptImages = Annotated[tuple[PromptImage, ...], sized(0, MAX_IMAGES)]
 def place_image(digest: bytes, layout: ImageLayout, start: int) -> tuple[list[int], PromptImage]:
     """The ids of an image that begins at position `start`, with image ids in its runs."""
     ids = list(layout.token_ids)
-    noise = struct.unpack(f"<{len(ids)}I", hashlib.shake_256(digest + repr(layout.runs).encode()).digest(4 * len(ids)))
-    for run in layout.runs:
-        ids[run.start : run.start + run.tokens] = (
-            FIRST_IMAGE_ID + bits % FIRST_IMAGE_ID for bits in noise[run.start : run.start + run.tokens]
-        )
+    for run, own in zip(layout.runs, image_ids(digest, layout.runs), strict=True):
+        ids[run.start : run.start + run.tokens] = own
     return ids, PromptImage(digest, start, layout.runs)
+
+
+def image_ids(digest: bytes, runs: tuple[ImageRun, ...]) -> list[list[int]]:
+    """The ids of each run of an image."""
+    end = runs[-1].start + runs[-1].tokens
+    noise = struct.unpack(f"<{end}I", hashlib.shake_256(digest + repr(runs).encode()).digest(4 * end))
+    return [
+        [FIRST_IMAGE_ID | bits % FIRST_IMAGE_ID for bits in noise[run.start : run.start + run.tokens]] for run in runs
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +139,16 @@ def run_parts(images: Sequence[PromptImage], position: int, count: int) -> Itera
             if first < end:
                 yield RunPart(image.digest, run, first, end - first, first - start, row + first - start)
             row += run.tokens
+
+
+def with_placeholders(ids: Sequence[int], images: Sequence[PromptImage], position: int = 0) -> Sequence[int]:
+    """The tokens from `position` on, with the model's placeholders for image ids: for penalties and speculative decoding."""
+    if not images:
+        return ids
+    plain = list(ids)
+    for part in run_parts(images, position, len(ids)):
+        plain[part.position - position : part.position - position + part.count] = [part.run.token_id] * part.count
+    return plain
 
 
 def check_ids(ids: Sequence[int], vocab_size: int, images: Sequence[PromptImage], position: int, count: int) -> None:

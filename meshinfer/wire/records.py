@@ -10,6 +10,13 @@ If the response has to match a grammar, the last stage gets it first:
     origin → last stage              UseGrammar, at the end CancelSession
     last stage → origin              GrammarReady, or SessionFailed
 
+For images, only with a first stage that has a vision encoder:
+
+    origin → first stage             AskLayouts, before the prompt is built
+    first stage → origin             a Layout for each size, or SessionFailed
+    first stage → origin             ImageWanted, if it lacks an image's features
+    origin → first stage             ImageFile
+
 A record is a msgpack map in a frame of kind RECORD (`wire.frames`). Activations use other kinds of frames.
 """
 
@@ -22,7 +29,7 @@ from meshinfer.base.bounds import at_least, between, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
 from meshinfer.wire.codec import Registry
-from meshinfer.wire.images import PromptImages
+from meshinfer.wire.images import MAX_IMAGES, Image, ImageDigest, ImageLayout, PromptImages, Side
 
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
@@ -151,6 +158,40 @@ class GrammarReady:
 
 
 @dataclass(frozen=True, slots=True)
+class AskLayouts:
+    """Origin → first stage: which tokens do images of these (width, height) have? It opens no session."""
+
+    session_id: WireSessionId
+    sizes: Annotated[tuple[tuple[Side, Side], ...], sized(1, MAX_IMAGES)]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """First stage → origin: the reply for one size of `AskLayouts`."""
+
+    session_id: WireSessionId
+    width: Side
+    height: Side
+    layout: ImageLayout
+
+
+@dataclass(frozen=True, slots=True)
+class ImageWanted:
+    """First stage → origin: send the file of one of the session's images."""
+
+    session_id: WireSessionId
+    digest: ImageDigest
+
+
+@dataclass(frozen=True, slots=True)
+class ImageFile:
+    """Origin → first stage: the reply to `ImageWanted`."""
+
+    session_id: WireSessionId
+    image: Image
+
+
+@dataclass(frozen=True, slots=True)
 class Prefilled:
     """First stage → origin: progress of the prefill, in prompt tokens. It also shows that a long prefill is alive."""
 
@@ -203,12 +244,12 @@ class SessionFailed:
     what: Annotated[str, sized(0, 2048)]
 
 
-OriginRecord = OpenSession | CancelSession | UseGrammar
-SessionRecord = Prefilled | Token | SessionFailed
+OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayouts | ImageFile
+SessionRecord = Prefilled | Token | SessionFailed | Layout | ImageWanted
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady
 
-ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar)
-RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady)
+ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayouts, ImageFile)
+RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted)
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

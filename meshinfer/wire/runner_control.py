@@ -233,6 +233,8 @@ class Heartbeat:
     """Tokens in the KV caches of its running sessions together."""
     restoring_bytes: Annotated[int, at_least(0)] = 0
     """Size of the KV cache that it is restoring from disk. `busy_seconds` then counts from the latest block."""
+    is_encoding: bool = False
+    """Its vision encoder works. `busy_seconds` then counts from the latest slice."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,8 @@ A runner that is loading gets more time (docs/failures.md has the reasons for al
     silent    after three times as long, since the disk and other processes' memory delay it
     stalled   it has not finished a layer in the time that the layer's size allows
 
+A runner whose vision encoder works may be silent for as long as one that loads, and is stuck after `STUCK_ENCODER_SECONDS`.
+
 On CUDA, any step may be the first to need a kernel, and compile it. So steps and the end of loading get `compile_seconds` more.
 The same holds for llama.cpp on a GPU, and for experts that a step may have to read from the disk (`offload_seconds`).
 """
@@ -71,6 +73,9 @@ SLOWEST_COPY_BYTES_PER_SECOND = 500e6
 STUCK_BLOCK_SECONDS = 10.0
 """While a runner restores a KV cache from disk, each block may take this long, plus the time to copy the whole cache. A disk that
 has spun down needs about 5 s, and a snapshot has up to some hundred MB."""
+STUCK_ENCODER_SECONDS = 600.0
+"""Limit for one slice of a vision encoder, as long as an origin waits for progress. The first may load the encoder, and llama.cpp
+encodes a whole image in one call: minutes for a large one on a CPU."""
 STUCK_BEATS = 5
 """Number of heartbeats that must report the step as too long; late ones do not count. A runner that was stopped in the
 middle of a step finishes it within these 1.25 s. With the lower bound above, a hang is detected after 1.75 to 2 s,
@@ -127,6 +132,8 @@ class RunnerProgress:
     """Size of the layer that it is loading; 0 if it is loading none."""
     compile_seconds: float = 0.0
     """See `NodeCard.compile_seconds`."""
+    is_encoding: bool = False
+    """As in its last heartbeat. An encoder that loads its libraries holds the GIL meanwhile."""
 
     def heard(self, message: RunnerMessage, now: float) -> RunnerProgress:
         if isinstance(message, Listening | Loading):
@@ -144,6 +151,7 @@ class RunnerProgress:
             longest_gap_seconds=max(min(gap, LONGEST_GAP_SECONDS), GAP_FADES * self.longest_gap_seconds),
             stuck_beats=stuck_beats if message.busy_seconds > _allowed_seconds(message) + self.compile_seconds else 0,
             steps=message.steps,
+            is_encoding=message.is_encoding,
             waits_since=min(self.waits_since, now) if waits else math.inf,
         )
 
@@ -152,6 +160,7 @@ class RunnerProgress:
         return replace(self, silent_looks=self.silent_looks + 1, idle_looks=self.idle_looks + 1)
 
     def is_silent(self, now: float, factor: float = 1.0) -> bool:
+        factor = max(factor, LOADING_FACTOR) if self.is_encoding else factor
         allowed_seconds = max(SILENT_SECONDS, SILENT_FACTOR * self.longest_gap_seconds)
         return self.silent_looks >= math.ceil(factor * SILENT_LOOKS) and now - self.heard_at >= factor * allowed_seconds
 
@@ -190,6 +199,8 @@ def _allowed_seconds(heartbeat: Heartbeat) -> float:
 
     Both grow with the tokens that the step attends to. Any step may also copy the KV cache.
     """
+    if heartbeat.is_encoding:
+        return STUCK_ENCODER_SECONDS
     if heartbeat.restoring_bytes:
         size_bytes = heartbeat.restoring_bytes + heartbeat.cache_bytes + heartbeat.kept_bytes
         return STUCK_BLOCK_SECONDS + size_bytes / SLOWEST_COPY_BYTES_PER_SECOND
