@@ -189,6 +189,10 @@ class Placement:
         """Size of the KV cache pool. Sessions share it, and one may take all of it."""
         return self.context_tokens * self.concurrency
 
+    def serves(self, tokens: int, *, images: bool) -> bool:
+        """Whether its pool holds `tokens`, and it has the vision encoder if there are `images`."""
+        return self.pool_tokens >= tokens and (self.vision or not images)
+
     @cached_property
     def stages(self) -> tuple[tuple[int, ...], ...]:
         """The seats of each stage, by index: one, or the ranks of a tensor group. The first seat of a stage leads it:

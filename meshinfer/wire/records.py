@@ -245,9 +245,9 @@ class SessionFailed:
 
 
 OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayouts | ImageFile
-SessionRecord = Prefilled | Token | SessionFailed | Layout | ImageWanted
+SessionRecord = Prefilled | Token | SessionFailed | Layout
 """What an open session hears."""
-RunnerRecord = SessionRecord | GrammarReady
+RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
 ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayouts, ImageFile)
 RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted)

@@ -100,6 +100,8 @@ class TimedPipeline:
             needs_snapshots=False,
             draft=None,
             reader=None,
+            vision=None,
+            feature_cache=None,
             token_array=list,
         )
         self._first_stage = first_stage.FirstStage(load, stepper, self._run_step, self._wait)

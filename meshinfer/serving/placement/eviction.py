@@ -177,7 +177,7 @@ class Eviction:
             except PinnedInTheWay as error:
                 if not (rounds_left and (oversized := self._oversized(error.instances))):
                     raise
-                await self._require_idle(oversized, model_id)
+                await self.require_idle(oversized, model_id)
                 for instance in oversized:
                     await self._shrink(instance)
                 continue
@@ -293,7 +293,7 @@ class Eviction:
                 POLL_SECONDS,
             )
 
-    async def _require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
+    async def require_idle(self, instances: Sequence[Instance], for_model: ModelId) -> None:
         """Raises MemoryInUse if one of `instances` is busy."""
         times = await self._idle_times(instances)
         if busy := [each for each in instances if each.instance_id in times and not times[each.instance_id].is_idle]:

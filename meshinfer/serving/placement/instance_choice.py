@@ -62,8 +62,8 @@ class InstanceChoice:
         """Sessions that run or wait, per slot. Other nodes' counts arrive up to some seconds late, own ones at once."""
         return max(instance.sessions, self._requests[instance.instance_id]) / instance.placement.concurrency
 
-    def has_place_elsewhere(self, instance: Instance) -> bool:
-        """Whether requests wait at this instance while another one of its model has a free slot."""
+    def has_place_elsewhere(self, instance: Instance, *, images: bool = False) -> bool:
+        """Whether requests wait at this instance while another one of its model has a free slot, and perhaps takes `images`."""
         placement = instance.placement
         known = {each.instance_id: each for each in self._this_node.instances_of(placement.model_id)}
         here = known.pop(instance.instance_id, None)
@@ -71,15 +71,19 @@ class InstanceChoice:
             here is not None
             and self._load(here) > 1
             and any(
-                each.state == "ready" and each.placement.pool_tokens >= placement.pool_tokens and self._load(each) < 1
+                each.state == "ready"
+                and each.placement.serves(placement.pool_tokens, images=images)
+                and self._load(each) < 1
                 for each in known.values()
             )
         )
 
-    def best(self, model_id: ModelId, tokens: int, begun: Begun | None, warm: InstanceId | None) -> Instance | None:
+    def best(
+        self, model_id: ModelId, tokens: int, begun: Begun | None, warm: InstanceId | None, *, images: bool = False
+    ) -> Instance | None:
         """The best known instance of a model; None if there is none.
 
-        Instances with a large enough pool come first, even broken ones, since they can be repaired. Among equals, ready
+        Instances with a large enough pool, and with a vision encoder for `images`, come first, even broken ones, since they can be repaired. Among equals, ready
         comes before loading, placing and broken, then the one that is `warm`, and then the least busy one.
         """
         order = {"ready": 0, "loading": 1, "placing": 2, "broken": 3}
@@ -90,6 +94,7 @@ class InstanceChoice:
             (each for each in known if not self._is_deleted(each)),
             key=lambda instance: (
                 begun is not None and instance.placement.model_digest != begun.model_digest,
+                images and not instance.placement.vision,
                 instance.placement.pool_tokens < tokens or (begun is not None and not begun.fits(instance)),
                 order[instance.state],
                 # It may still hold the KV cache of a response in progress.

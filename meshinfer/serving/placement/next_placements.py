@@ -145,9 +145,9 @@ class NextPlacements:
     ) -> tuple[list[Plan], list[Refusal]]:
         if ask.placement is not None:
             chunk = self._this_node.settings.prefill_chunk_tokens
-            verdict = await self._this_node.in_thread(
-                partial(validate_placement, ask.placement, topology, card, may_fetch=True, prefill_chunk_tokens=chunk)
-            )
+            check = partial(validate_placement, may_fetch=True, prefill_chunk_tokens=chunk)
+            workload = ask.workload if ask.workload.images else None
+            verdict = await self._this_node.in_thread(partial(check, ask.placement, topology, card, workload=workload))
             return ([verdict], []) if isinstance(verdict, Plan) else ([], [verdict])
         # The planner leaves the old placement only for a clear gain: its nodes have the files, and perhaps the layers.
         running = old if old is not None and satisfies(old.placement, ask) else None
@@ -224,6 +224,9 @@ def satisfies(placement: Placement, ask: Place) -> bool:
             workload=Workload(placement.context_tokens, placement.concurrency),
             constraints=replace(ask.constraints, kv_cache="", disk_experts=""),
         )
+    # A request that only wants some instance replaces it later, if it lacks the encoder (`pool_growth`).
+    if ask.workload.images and not placement.vision and (ask.replaces or not ask.least_pool_tokens):
+        return False
     if ask.least_pool_tokens:
         return placement.pool_tokens >= ask.least_pool_tokens
     if ask.replaces and ask.is_fixed and not placement.is_fixed:

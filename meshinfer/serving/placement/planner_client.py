@@ -103,7 +103,7 @@ class PlannerClient:
 
         Args:
             model_id: the model.
-            workload: what a new instance should reserve.
+            workload: what a new instance should reserve. With `images`, one that has a vision encoder is preferred.
             waiting: called with the progress while this waits.
             avoid: nodes that the instance should not use.
             tokens: the pool size that the request needs. A new instance has it. A running one that has it is preferred.
@@ -120,8 +120,10 @@ class PlannerClient:
             if begun.instance is not None:
                 self._check_not_deleted(begun.instance)
 
+        best = partial(self.choice.best, model_id, tokens, begun, warm, images=workload.images)
+
         def usable() -> Instance | None:
-            found = self.choice.best(model_id, tokens, begun, warm)
+            found = best()
             return found if found is not None and self._this_node.is_usable(found, avoid) else None
 
         watch = self._this_node.mesh.changes()
@@ -129,7 +131,7 @@ class PlannerClient:
         if instance is None:
             waiting(Waiting("planning", 0.0))
             constraints = self._usual_constraints()
-            if broken := self.choice.best(model_id, tokens, begun, warm):
+            if broken := best():
                 # A repair reserves no more concurrent sessions than the broken instance had.
                 workload = replace(workload, concurrency=min(workload.concurrency, broken.placement.concurrency))
                 constraints = Constraints.like(broken.placement)
@@ -149,7 +151,7 @@ class PlannerClient:
             self._check_not_deleted(instance)
             current = usable()
             if current is None:
-                raise NotReady(_failure_of(self.choice.best(model_id, tokens, begun, warm) or instance))
+                raise NotReady(_failure_of(best() or instance))
             instance = current
         if instance.state == "broken":
             raise NotReady(_failure_of(instance))
@@ -163,7 +165,8 @@ class PlannerClient:
         ask = replace(ask, least_pool_tokens=1)
         if not is_repair and (chosen := self._last_load(ask.model_id)):
             try:
-                chosen = replace(chosen, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
+                workload = replace(chosen.workload, images=chosen.workload.images or ask.workload.images)
+                chosen = replace(chosen, workload=workload, out_of_reach=ask.out_of_reach, least_pool_tokens=1)
                 return await self.eviction.place_first([chosen], True)
             except (NoRoom, BadInput, UnknownModel) as error:
                 log.info("%s is placed without the options of its last load: %s", ask.model_id, error)

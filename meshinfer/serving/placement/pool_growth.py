@@ -1,4 +1,4 @@
-"""Grows an instance's KV cache pool when its sessions need more.
+"""Grows an instance's KV cache pool when its sessions need more, and adds the vision encoder when they have images.
 
 A larger pool is the instance's next epoch. The origin tries, in this order:
 
@@ -6,6 +6,8 @@ A larger pool is the instance's next epoch. The origin tries, in this order:
     2. the same after evicting idle models
     3. a new placement, on any nodes and with other cuts, then the same after evicting
     4. the same with the KV cache in 8 bits, unless a user chose its format
+
+For the encoder, the same steps are tried with the present pool. A smaller pool comes last, once the instance is idle.
 
 A placement that a user has fixed stays on its nodes. Running sessions are reopened in the new epoch, as after a failover.
 """
@@ -17,6 +19,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial, reduce
 
+import trio
+
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
@@ -24,8 +28,9 @@ from meshinfer.planning.engines import engines_on, free_for
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.pool_sizes import context_limit, longest_context, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
-from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.planner_service import NEWS_SECONDS, PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.kv_format import KvFormat
@@ -86,10 +91,13 @@ class PoolGrowth:
             self._longest[card.model_id] = key, longest
         return longest
 
-    async def grow(self, model_id: ModelId, tokens: int, avoid: frozenset[NodeId], *, is_needed: bool) -> None:
+    async def grow(
+        self, model_id: ModelId, tokens: int, avoid: frozenset[NodeId], *, is_needed: bool, images: bool = False
+    ) -> None:
         """Give an instance of the model a pool of at least `tokens`. Does nothing if one has it, or if there is none.
 
-        Unless it `is_needed`, only the first step is tried, and lack of memory is no error.
+        Unless it `is_needed`, only the first step is tried, and lack of memory is no error. With `images`, the instance
+        also gets the vision encoder.
 
         Raises:
             BadInput: the model does not support that many. NoRoom, MemoryInUse: there is no memory for them.
@@ -100,17 +108,31 @@ class PoolGrowth:
             raise BadInput(f"the conversation has {tokens} tokens", expected=f"at most {limit}", do="shorten it")
         async with self._growing.hold(model_id):
             running = [each for each in self._planner.replaceable(model_id) if not self._this_node.is_outdated(each)]
-            if not running or any(each.placement.pool_tokens >= tokens for each in running):
+            if not running or any(each.placement.serves(tokens, images=images) for each in running):
                 return
-            same_seats, anywhere = _asks(running[0].placement, tokens, limit, avoid)
+            old = running[0].placement
+            keeps_encoder = images or (old.vision and not is_needed)
+            same_seats, anywhere = _asks(old, max(tokens, old.pool_tokens), limit, avoid, images=keeps_encoder)
             try:
                 if is_needed:
-                    await self._eviction.wait_for_resize(await self._either(same_seats, anywhere))
+                    try:
+                        placed = await self._either(same_seats, anywhere)
+                    except NoRoom as error:
+                        if tokens >= old.pool_tokens or isinstance(error, MemoryInUse):
+                            raise
+                        placed = await self._shrink(running[0], _asks(old, tokens, limit, avoid, images=True)[1])
+                    await self._eviction.wait_for_resize(placed)
                 elif same_seats:
                     with suppress(NoRoom):
                         await self._eviction.wait_for_resize(await self._eviction.place_first(same_seats, False))
             except Refused as error:
                 raise NotReady(error) from error
+
+    async def _shrink(self, instance: Instance, asks: Sequence[Place]) -> Placed:
+        """Trade a part of the pool for the encoder. A session that needs the pool would at once take it back."""
+        await trio.sleep(NEWS_SECONDS)  # the request for which the pool has just grown opens its session
+        await self._eviction.require_idle([instance], instance.placement.model_id)
+        return await self._eviction.place_first(asks, True)
 
     async def _either(self, same_seats: Sequence[Place], anywhere: Sequence[Place]) -> Placed:
         try:
@@ -122,9 +144,11 @@ class PoolGrowth:
                 raise first if isinstance(first, MemoryInUse) else second from None
 
 
-def _asks(old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId]) -> tuple[list[Place], list[Place]]:
+def _asks(
+    old: Placement, tokens: int, limit: int, avoid: frozenset[NodeId], *, images: bool
+) -> tuple[list[Place], list[Place]]:
     """Requests for a larger pool on the same seats, and on any nodes; each list with the largest pool first."""
-    sizes = pool_sizes(Workload(old.context_tokens, old.concurrency, draft=old.draft), tokens, limit)
+    sizes = pool_sizes(Workload(old.context_tokens, old.concurrency, draft=old.draft, images=images), tokens, limit)
     out_of_reach = tuple(sorted(avoid))[:256]
     constraints = Constraints.like(old)
     if old.is_fixed:

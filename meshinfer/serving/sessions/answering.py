@@ -3,11 +3,11 @@
     ask for a ready instance ── error ──▶ `Attempts` decides: end, or pause and begin again
       │ instance                    ▲
       ▼                             │
-    grow its KV cache pool if that is too small ◀── the pool is full ──┐
+    grow its KV cache pool, add its vision encoder ◀── pool is full ───┐
       ▼                                                                │
     open a session there, with the log as its prompt, and pass its tokens on ── last token ──▶ done
 
-The log of a response has its prompt, the generated ids and the seed: enough to continue on any nodes. Sampling depends
+The log of a response has its prompt with its images, the generated ids and the seed: enough to continue on any nodes. Sampling depends
 only on the logits and on (seed, index), so the response continues as it would have. Tokens carry their index: a repeated
 one is dropped, and a missing one is an error. The client only sees a pause.
 """
@@ -17,13 +17,13 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
 import trio
 
-from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, NoRoom, PeerLost, QueueFull
+from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, MissingExtra, NoRoom, PeerLost, QueueFull
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.instances import Instance
@@ -35,7 +35,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.cache_rules import ALL_MODELS
-from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
+from meshinfer.wire.records import Layout, OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 
 log = logging.getLogger(__name__)
@@ -65,6 +65,8 @@ class Answering:
     waits: BlockWaits | None = None
 
     def __post_init__(self) -> None:
+        if self.request.images:
+            self.request = replace(self.request, workload=replace(self.request.workload, images=True))
         self.attempts = Attempts(self.request)
         self._cache_rules = self.this_node.own_card().cache_rules
 
@@ -129,9 +131,11 @@ class Answering:
                 avoid |= self.this_node.blocked_ends(instance.placement)
 
     def _is_resized(self, instance: Instance) -> bool:
-        """Whether a larger pool has replaced the instance's epoch, and no node was lost."""
-        current = self.this_node.instance(instance.instance_id)
-        has_grown = current is not None and current.placement.pool_tokens > instance.placement.pool_tokens
+        """Whether a larger pool or a vision encoder has replaced the instance's epoch, and no node was lost."""
+        current, old = self.this_node.instance(instance.instance_id), instance.placement
+        has_grown = current is not None and not old.serves(
+            current.placement.pool_tokens, images=current.placement.vision
+        )
         return has_grown and self.this_node.is_reached(instance.placement)
 
     async def _end_at_pool_end(self) -> bool:
@@ -145,16 +149,19 @@ class Answering:
         return True
 
     async def _instance_with_room(self, avoid: frozenset[NodeId]) -> Instance:
-        """A ready instance whose pool holds the request's tokens."""
+        """A ready instance whose pool holds the request's tokens, and with a vision encoder if it has images."""
         instance, needed = await self._ready_instance(avoid), self.attempts.least_tokens
-        is_needed = instance.placement.pool_tokens < needed
+        model_id, images = self.request.model_id, self.request.workload.images
+        is_needed = not instance.placement.serves(needed, images=images)
         wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
-        if instance.placement.pool_tokens >= wanted:
+        if instance.placement.serves(wanted, images=images):
             return instance
-        await self.planner.growth.grow(self.request.model_id, wanted, avoid, is_needed=is_needed)
+        await self.planner.growth.grow(model_id, wanted, avoid, is_needed=is_needed, images=images)
         instance = await self._ready_instance(avoid)
         if instance.placement.pool_tokens < needed:
-            raise PeerLost(f"{self.request.model_id} was placed again meanwhile, with a smaller KV cache")
+            raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
+        if images and not instance.placement.vision:
+            raise PeerLost(f"{model_id} was placed again meanwhile, without its vision encoder")
         return instance
 
     async def _ready_instance(self, avoid: frozenset[NodeId]) -> Instance:
@@ -207,10 +214,11 @@ class Answering:
             client=request.client,
             outline=request.outline,
             stores_cache=self._stores_cache(),
+            images=request.images,
         )
         attempts.is_at_pool_end = ended = False
         try:
-            records = channels.open(session, request.grammar)
+            records = channels.open(session, request.grammar, request.image_files)
             if attempts.is_interrupted:
                 text = "request %s: its session is reopened in epoch %d of the instance"
                 log.info(text, request.session_id, instance.epoch)
@@ -271,7 +279,7 @@ class Answering:
                 timeout = SILENCE_POLL_SECONDS
             if trio.current_time() >= poll_at and not emitted:
                 poll_at += MOVE_SECONDS
-                if self.planner.choice.has_place_elsewhere(channels.instance):
+                if self.planner.choice.has_place_elsewhere(channels.instance, images=self.request.workload.images):
                     raise FreePlaceElsewhere("another instance has a free slot")
             if received is not None:
                 continue
@@ -299,7 +307,7 @@ class Answering:
                 # "refused": the runner serves another epoch by now, so this instance is gone; or it has not noticed yet
                 # that the channel of the session before was lost.
                 kind = PeerLost if code == "refused" else ERRORS_BY_CODE.get(code, GenerationFailed)
-                if kind is BadInput:
+                if kind in (BadInput, MissingExtra):
                     raise kind(what)
                 if kind is QueueFull:
                     raise kind(
@@ -307,6 +315,8 @@ class Answering:
                     )
                 do = _ASK_AGAIN if kind is PeerLost else "try again in a moment"
                 raise kind(f"node {self.this_node.called(node)} ended the response: {what}", do=do)
+            case Layout():
+                pass  # only `image_layouts` asks for them
             case Token():
                 if self.attempts.log.accept(record):
                     instance = self.attempts.log.instance

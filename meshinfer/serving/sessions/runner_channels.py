@@ -6,7 +6,7 @@ Each (instance, epoch, placement) has two channels, or one if a single seat is b
     origin ◄────tokens────── last stage
 
 If a response has to match a grammar, the last stage gets that first, and the session is opened when the grammar is
-ready.
+ready. The file of an image is sent when the first stage asks for it.
 
 A lost channel ends all sessions of this origin there at once, usually before gossip reports the dead node. Two faults
 close no channel here, so `InstanceChannels` also watches the view: a stopped machine keeps its sockets open, and two
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -35,10 +35,14 @@ from meshinfer.serving.reachability import report_unanswered_dial, while_within_
 from meshinfer.serving.seats.channels import SeatChannels
 from meshinfer.serving.this_node import OriginChannel, ThisNode
 from meshinfer.transport.dialling import Unanswered
+from meshinfer.wire.images import Image
 from meshinfer.wire.messages import OpenChannel
 from meshinfer.wire.records import (
+    AskLayouts,
     CancelSession,
     GrammarReady,
+    ImageFile,
+    ImageWanted,
     OpenSession,
     OriginRecord,
     Prefilled,
@@ -84,12 +88,16 @@ class InstanceChannels:
         self._channels = (self._first,) if first is last else (self._first, self._last)
         self._queues: dict[SessionId, trio.MemorySendChannel[ReceivedRecord]] = {}
         """Exactly the sessions that are open on these channels."""
-        self._to_open: dict[SessionId, OpenSession] = {}
+        self._to_open: dict[SessionId, OpenSession | AskLayouts] = {}
         """Sessions not yet sent to the first stage, in order."""
         self._grammars: dict[SessionId, UseGrammar] = {}
         """Grammars not yet sent to the last stage."""
         self._waiting: dict[SessionId, OpenSession] = {}
         """Sessions that are opened when the last stage has prepared their grammars."""
+        self._images: dict[SessionId, Sequence[Image]] = {}
+        """The files of the open sessions."""
+        self._wanted_files: dict[SessionId, ImageFile] = {}
+        """Those not yet sent. The first stage wants one for a session at a time."""
         self._informed: dict[SessionId, list[_ToStage]] = {}
         """The stages that know of each session."""
         self._to_cancel: deque[tuple[_ToStage, SessionId]] = deque()
@@ -109,13 +117,12 @@ class InstanceChannels:
     def sessions(self) -> int:
         return len(self._queues)
 
-    def open(self, session: OpenSession, grammar: str = "") -> trio.MemoryReceiveChannel[ReceivedRecord]:
+    def open(
+        self, session: OpenSession, grammar: str = "", images: Sequence[Image] = ()
+    ) -> trio.MemoryReceiveChannel[ReceivedRecord]:
         """Open a session. Its records arrive on the returned channel, which closes when the instance is lost."""
-        if self.lost:
-            raise PeerLost(self.lost)
-        # Room for one record per token and some progress reports, which are dropped if the channel is full.
-        send, receive = trio.open_memory_channel[ReceivedRecord](session.max_new_tokens + _REPORTS_BUFFERED + 1)
-        self._queues[session.session_id] = send
+        receive = self._listen(session.session_id, session.max_new_tokens)
+        self._images[session.session_id] = images
         if grammar:
             emitted_ids = session.token_ids[len(session.token_ids) - session.emitted :]
             self._grammars[session.session_id] = UseGrammar(
@@ -127,6 +134,20 @@ class InstanceChannels:
         self._has_records.set()
         return receive
 
+    def ask_layouts(self, ask: AskLayouts) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+        """As `open`. The caller must `end` it too."""
+        receive = self._listen(ask.session_id, len(ask.sizes))
+        self._to_open[ask.session_id] = ask
+        self._has_records.set()
+        return receive
+
+    def _listen(self, session_id: SessionId, records: int) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+        if self.lost:
+            raise PeerLost(self.lost)
+        # Room for those records and some progress reports, which are dropped if the channel is full.
+        self._queues[session_id], receive = trio.open_memory_channel[ReceivedRecord](records + _REPORTS_BUFFERED + 1)
+        return receive
+
     def end(self, session_id: SessionId, *, cancel: bool) -> None:
         """Forget a session. With `cancel`, notify the runners, so that every stage frees it."""
         queue = self._queues.pop(session_id, None)
@@ -134,7 +155,7 @@ class InstanceChannels:
             queue.close()
         if not self._queues:
             self.idle_since = trio.current_time()
-        for unsent in (self._grammars, self._waiting, self._to_open):
+        for unsent in (self._grammars, self._waiting, self._to_open, self._images, self._wanted_files):
             unsent.pop(session_id, None)
         informed = self._informed.pop(session_id, [])
         if cancel and informed:
@@ -198,7 +219,7 @@ class InstanceChannels:
         if self._to_cancel:
             stage, session_id = self._to_cancel.popleft()
             return stage, CancelSession(session_id)
-        unsent = self._grammars or self._to_open
+        unsent = self._grammars or self._to_open or self._wanted_files
         if not unsent:
             return None
         session_id = next(iter(unsent))
@@ -217,6 +238,9 @@ class InstanceChannels:
                         self._to_open[record.session_id] = session
                         self._has_records.set()
                     continue
+                if isinstance(record, ImageWanted):
+                    self._queue_file(record)
+                    continue
                 queue = self._queues.get(record.session_id)
                 # Progress reports must not take the space of tokens while a slow client reads.
                 if queue is not None and not (isinstance(record, Prefilled) and _is_behind(queue)):
@@ -228,6 +252,12 @@ class InstanceChannels:
                         self._queues.pop(record.session_id, None)
         except MeshinferError as error:
             self._lose(str(error), node)
+
+    def _queue_file(self, wanted: ImageWanted) -> None:
+        for image in self._images.get(wanted.session_id, ()):
+            if image.digest == wanted.digest:
+                self._wanted_files[wanted.session_id] = ImageFile(wanted.session_id, image)
+                self._has_records.set()
 
 
 class RunnerChannels:

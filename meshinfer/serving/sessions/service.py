@@ -7,21 +7,28 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+import uuid
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
+from functools import partial
 
 import trio
 
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NodeLeaving, NoRoom
-from meshinfer.base.ids import SessionId
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, NodeLeaving, NoRoom
+from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.polling import wait_until
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
+from meshinfer.serving.sessions.image_layouts import LayoutCache, LayoutQuery, Size
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.images import ImageLayout
+from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import GenerateRequest, GenerationFailed
 
 log = logging.getLogger(__name__)
@@ -52,6 +59,7 @@ class Sessions:
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._warm_instances = WarmInstances()
+        self._layouts = LayoutCache()
         self._nursery: trio.Nursery | None = None
         self._is_drained = False
         """Requests that are cancelled from now on end because this node leaves."""
@@ -104,14 +112,38 @@ class Sessions:
             scope.cancel()
         return scope is not None
 
-    @asynccontextmanager
-    async def generate(self, request: GenerateRequest) -> AsyncGenerator[EventStream]:
+    async def image_layouts(self, model_id: ModelId, workload: Workload, sizes: Sequence[Size]) -> list[ImageLayout]:
+        """The tokens of images of these sizes. Unless they are known here, this places the model with its vision encoder.
+
+        Raises:
+            BadInput: the model takes no images, or none of such a size. Otherwise it fails as a request does.
+        """
+        card = (await self._this_node.model_cards.get(model_id)).card
+        if card.vision is None:
+            raise BadInput(f"{model_id} does not accept images")
+        found = self._layouts.find(card.digest, sizes)
+        if missing := tuple(dict.fromkeys(size for size in sizes if size not in found)):
+            session_id, workload = SessionId(uuid.uuid4().hex), replace(workload, images=True)
+            seconds = self._this_node.settings.request_deadline_seconds
+            request = GenerateRequest(session_id, model_id, (), 1, (), Sampling(seed=0), workload, seconds)
+            query = partial(LayoutQuery, sizes=missing, found=found, cache=self._layouts)
+            async with self._serve(request, query) as events:
+                async for _ in events:
+                    pass
+        return [found[size] for size in sizes]
+
+    def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         """Run `request`; leaving the context cancels it on every stage.
 
         Raises:
             NoRoom: this node has as many requests as it may have, or is still starting.
             NodeLeaving: this node accepts no new requests.
         """
+        assert {each.digest for each in request.images} <= {each.digest for each in request.image_files}
+        return self._serve(request, Answering)
+
+    @asynccontextmanager
+    async def _serve(self, request: GenerateRequest, kind: Callable[..., Answering]) -> AsyncGenerator[EventStream]:
         limit = self._this_node.settings.request_queue_limit
         if len(self._running) >= limit:
             raise NoRoom(f"this node has {limit} requests in flight", do="try again in a moment, or ask another node")
@@ -122,7 +154,7 @@ class Sessions:
         events, scope, done = EventStream(EVENT_BUFFER), trio.CancelScope(), trio.Event()
         self._running[request.session_id] = scope
         # Not in a nursery of its own: that would wrap the reader's exceptions in an exception group.
-        self._nursery.start_soon(self._run, request, events, scope, done)
+        self._nursery.start_soon(self._run, kind, request, events, scope, done)
         try:
             yield events
         finally:
@@ -132,7 +164,12 @@ class Sessions:
                 await done.wait()
 
     async def _run(
-        self, request: GenerateRequest, events: EventStream, scope: trio.CancelScope, done: trio.Event
+        self,
+        kind: Callable[..., Answering],
+        request: GenerateRequest,
+        events: EventStream,
+        scope: trio.CancelScope,
+        done: trio.Event,
     ) -> None:
         error: MeshinferError | None = None
         stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
@@ -144,7 +181,7 @@ class Sessions:
 
         try:
             with scope, total, stall:
-                await Answering(
+                await kind(
                     request,
                     events,
                     self._this_node,
