@@ -183,7 +183,7 @@ def rope_positions(images: Sequence[PromptImage], position: int, count: int) -> 
 
     def add_text(end: int) -> None:
         offset = rope_offset(images, position + len(found))
-        found.extend((at + offset,) * 3 for at in range(position + len(found), end))
+        found.extend((at, at, at) for at in range(position + len(found) + offset, end + offset))
 
     for part in run_parts(images, position, count):
         if columns := part.run.columns:
