@@ -44,7 +44,7 @@ from meshinfer.engine.mlx.recurrences import Recurrences
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.engine.mlx.structure import NotSplittable, Structure, arrays_in, dtype_name, layers_of
 from meshinfer.engine.mlx.tensor_group import Division, TensorGroup, dividing_heads, shard
-from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_places, tensor_uses, unchanged_tensors
+from meshinfer.engine.mlx.tensor_uses import FileTensor, recorded_tensors, tensor_uses, unchanged_tensors
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
 from meshinfer.engine.mlx.vlm.model import VlmBlock
 from meshinfer.models.digests import digest_of
@@ -56,6 +56,8 @@ from meshinfer.models.formats.gguf import read_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import BLOCKS, MIXING
 from meshinfer.models.formats.mtp import FAMILIES, SEPARATE_HEADS
 from meshinfer.models.formats.own_code import code_files
+from meshinfer.models.formats.vision import vision_card
+from meshinfer.models.formats.weight_files import spans_of
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, MAX_ROW_PARTS, UNUSED, TensorUse
 from meshinfer.planning.model_card import CARD_REVISION, MAX_MTP_SPANS, LayerCard, ModelCard, MtpCard, TensorBytes
 
@@ -142,6 +144,7 @@ def describe_with_uses(
         embedding_row=_per(tensor_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
         mtp=_own_head(directory, model),
+        vision=vision_card(directory, structure.layer_count, hidden, vocabulary),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         has_own_caches=not all(map(knows_formats, make_prompt_cache(model))),
         can_speculate=Recurrences.probe(model) is not None,
@@ -202,14 +205,7 @@ def _own_head(directory: Path, model: nn.Module) -> MtpCard | None:
         return None
     if layers is None:
         return None
-    spans: list[tuple[str, int, int]] = []
-    for file in sorted({file for file, _ in layers.tensors}):
-        for begin, end in sorted(
-            (a, b) for name, a, b in tensor_places(directory / file) if (file, name) in layers.tensors
-        ):
-            follows = spans and spans[-1][0] == file and (spans[-1][2] == begin or len(spans) >= MAX_MTP_SPANS // 2)
-            spans.append((file, spans.pop()[1] if follows else begin, end))
-    return replace(_head_card(layers), spans=tuple(spans))
+    return replace(_head_card(layers), spans=spans_of(directory, layers.tensors, MAX_MTP_SPANS))
 
 
 def _head_card(layers: HeadLayers) -> MtpCard:

@@ -52,6 +52,9 @@ class MlxEngine(Engine):
         """Of the seat's own layers."""
         self._loaded_bytes = 0
         """Of these and the draft model or the MTP head."""
+        self._tower_bytes = 0
+        """Of the vision encoder, once it is read."""
+        self._files_pending: Callable[[], bool] = lambda: False
 
     def prepare(self) -> ComputeDevice:
         platform = _prepared()
@@ -129,6 +132,8 @@ class MlxEngine(Engine):
             directories = Path(load.model_path), Path(load.draft_path or load.model_path)
             stepper.mtp = load_head(*directories, loaded, platform, _after(loaded, progress), files_pending)
         self._loaded_bytes = read_memory().active
+        self._files_pending = files_pending
+        self._set_vision(stepper, load)
         self._bound_queued_work(load)
         return stepper
 
@@ -145,6 +150,7 @@ class MlxEngine(Engine):
             self._drop_draft(self._stepper)
         if self._stepper is not None:
             self._stepper.set_kv_format(load.placement.kv_format)
+            self._set_vision(self._stepper, load)
         if self._stepper is not None and self._stepper.mtp is not None and not load.placement.mtp:
             self._drop_draft(self._stepper)
         self._bound_queued_work(load)
@@ -159,6 +165,16 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.memory import reporting_out_of_memory
 
         return reporting_out_of_memory()
+
+    def _set_vision(self, stepper: Stepper, load: LoadSeat) -> None:
+        """Give the first seat a vision encoder, which reads nothing yet, or free it."""
+        if not (load.placement.vision and load.seat_index == 0):
+            stepper.vision, self._tower_bytes = None, 0
+        elif stepper.vision is None:
+            from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
+
+            stepper.vision = encoder = MlxVisionEncoder(Path(load.model_path), _prepared(), self._files_pending)
+            self._tower_bytes = encoder.weight_bytes
 
     def _drop_draft(self, stepper: Stepper) -> None:
         """Free the draft model or the MTP head. A seat never has both."""
@@ -175,7 +191,7 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.memory import bound_queued_work
 
         if load.working_bytes and not _prepared().is_cpu:
-            bound_queued_work(self._loaded_bytes + load.working_bytes)
+            bound_queued_work(self._loaded_bytes + self._tower_bytes + load.working_bytes)
 
 
 def _prepared() -> Platform:

@@ -39,6 +39,9 @@ class MlxVisionEncoder(VisionEncoder):
     def __init__(self, directory: Path, platform: Platform, still_come: Callable[[], bool] = lambda: False) -> None:
         self._directory, self._platform, self._still_come = directory, platform, still_come
         self._config = read_json(directory / CONFIG)
+        self._headers = tower_tensors(directory)
+        self.weight_bytes = sum(tensor.end - tensor.begin for each in self._headers.values() for tensor in each)
+        """As they are stored."""
         self._tower: Tower | None = None
 
     def layout(self, width: int, height: int) -> ImageLayout:
@@ -82,7 +85,7 @@ class MlxVisionEncoder(VisionEncoder):
 
     def _lazy_tensors(self) -> dict[FileTensor, mx.array]:
         found: dict[FileTensor, mx.array] = {}
-        for file, tensors in tower_tensors(self._directory).items():
+        for file, tensors in self._headers.items():
             loaded = dict[str, mx.array](mx.load(str(self._directory / file)))  # pyright: ignore
             found |= {(file, tensor.name): loaded[tensor.name] for tensor in tensors}
         return found
