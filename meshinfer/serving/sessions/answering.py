@@ -65,8 +65,6 @@ class Answering:
     waits: BlockWaits | None = None
 
     def __post_init__(self) -> None:
-        if self.request.images:
-            self.request = replace(self.request, workload=replace(self.request.workload, images=True))
         self.attempts = Attempts(self.request)
         self._cache_rules = self.this_node.own_card().cache_rules
 
@@ -76,6 +74,8 @@ class Answering:
         Raises:
             MeshinferError: why there is no further attempt.
         """
+        if self.request.images:
+            self.request = replace(self.request, workload=replace(self.request.workload, images=True))
         with self.planner.eviction.claim() as wait_for:
             await self._give_way()
             await self._attempt_until_done(wait_for)
