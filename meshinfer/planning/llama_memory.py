@@ -102,7 +102,7 @@ class LlamaNeeds:
     ) -> None:
         self.card = card
         self.kv_format: KvFormat = llama_kv_format(card, kv_format)
-        self._snapshots, self._chunk = snapshots, prefill_chunk_tokens
+        self._snapshots, self._chunk = snapshots, card.step_tokens(prefill_chunk_tokens)
         engine = card.on_engine(LLAMA_ENGINE)
         # If every sequence would get a whole pool, the engine runs one session at a time.
         self._slots = 1 if engine and engine.cache_per_sequence else concurrency

@@ -77,7 +77,8 @@ def seat_memory(
     the caller knows whether that seat is freed before this one is loaded.
     """
     seat = placement.seats[seat_index]
-    card = with_vision(card, wanted=placement.vision and seat.start == 0)
+    card = with_vision(card, wanted=placement.vision)
+    prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
     if placement.engine_of(seat) == LLAMA_ENGINE:
         pool = placement.context_tokens, placement.concurrency, prefill_chunk_tokens, placement.kv_format
         return LlamaNeeds(card, *pool, placement.snapshots).seat_memory(seat.start, seat.end, seat.offload, node)
@@ -102,7 +103,7 @@ def seat_memory(
         tokens = placement.pool_tokens
         parts = (snapshot_bytes(card, layer, layer + 1, tokens, arithmetic) for layer in range(seat.start, seat.end))
         snapshot = _bytes_per_rank(parts, seat.ranks)
-    vision_weights, vision_working = vision_bytes(card, arithmetic)
+    vision_weights, vision_working = vision_bytes(card, arithmetic) if seat.start == 0 else (0, 0)
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights + head_weights + vision_weights,
@@ -343,6 +344,7 @@ class RangeNeeds:
         snapshots: int = 0,
     ) -> RangeNeeds:
         """Needs of one of `ranks` tensor ranks. Activations are not divided: each rank is counted with all heads."""
+        prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
         embedding = card.embedding.resident(arithmetic)
         tied = embedding if card.tied_embeddings or card.mtp else 0
         # Most layers of a model are equal, so each distinct one is computed once.

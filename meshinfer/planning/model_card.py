@@ -116,6 +116,8 @@ class VisionCard:
     """The optional extra of meshinfer that its node needs. Empty: none."""
     first_layers: Count = 1
     """Layers that take its features, and so belong to the first stage. Qwen3-VL's DeepStack has several."""
+    longest_run: Count = 0
+    """The most tokens that attend to each other in both directions. Every stage takes them in one step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +231,10 @@ class ModelCard:
     def is_separate_head(self) -> bool:
         """Whether these are only the files of an MTP head."""
         return self.draft is None and self.mtp is not None and bool(self.mtp.separate_for)
+
+    def step_tokens(self, prefill_chunk_tokens: int) -> int:
+        """The most tokens of one session in a step."""
+        return max(prefill_chunk_tokens, self.vision.longest_run if self.vision else 0)
 
     def runs_with(self, extras: Collection[str]) -> bool:
         """Whether a node with these extras can run the model."""

@@ -62,6 +62,15 @@ def test_the_first_stage_is_counted_with_the_encoder(free_mib: tuple[int, ...]):
         assert counted.need(seat.start, seat.end) == memory.need_bytes
 
 
+def test_every_stage_has_memory_for_a_bidirectional_run_in_one_step():
+    card, workload = replace(PLAIN, vision=replace(ENCODER, longest_run=1120)), Workload(2048, 1, images=True)
+    nodes = mesh(200, 200)
+    placement = best(nodes, workload, card).placement
+    last = nodes.by_id[placement.seats[1].node_id]
+    with_run, without = (seat_memory(each, placement, 1, last, PREFILL_CHUNK_TOKENS) for each in (card, MODEL))
+    assert with_run.activation_bytes > without.activation_bytes
+
+
 def test_a_first_stage_of_llama_cpp_is_counted_with_the_encoder():
     text_only = replace(PLAIN, engines=(EngineCard("llama", PLAIN.cut_points),))
     card = replace(text_only, vision=replace(ENCODER, engine="llama", extra=""))

@@ -1,7 +1,7 @@
 """Which nodes may plan for a model, in the order of their `election`.
 
 Nodes of earlier releases cannot read models that are stored as GGUF files, and drop a wish for an engine. So they do not plan
-for these, nor for embedders. For all other models they are elected as before, and agree with this node on the order.
+for these, nor for embedders and models that read images. For all other models they are elected as before, and agree with this node on the order.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ async def planners(
     this_node: ThisNode, model_id: ModelId, among: Collection[NodeId], draft: str = "", *, names_engine: bool = False
 ) -> tuple[NodeId, ...]:
     """Those of `among` that can plan for the model with this draft model, the elected one first."""
-    current, embedding = _current(this_node, among), _running_embedders(this_node, among)
-    if len(embedding) < len(among) and await _is_embedder(this_node, model_id):
-        return elect(model_id, embedding)
+    current, encoding = _current(this_node, among), _knowing_encoders(this_node, among)
+    if len(encoding) < len(among) and await _has_encoder(this_node, model_id):
+        return elect(model_id, encoding)
     if len(current) < len(among) and (names_engine or await _is_any_gguf(this_node, filter(None, (model_id, draft)))):
         return elect(model_id, current)
     return elect(model_id, among)
@@ -29,7 +29,7 @@ async def planners(
 def possible_planners(this_node: ThisNode, model_id: ModelId) -> set[NodeId]:
     """The few nodes that may be elected for a model, as far as that shows without its card."""
     staying = this_node.staying()
-    groups = staying, _current(this_node, staying), _running_embedders(this_node, staying)
+    groups = staying, _current(this_node, staying), _knowing_encoders(this_node, staying)
     return {node for among in {frozenset(each) for each in groups} for node in elect(model_id, among)[:1]}
 
 
@@ -43,14 +43,16 @@ def _current(this_node: ThisNode, among: Iterable[NodeId]) -> list[NodeId]:
     return [node for node in among if node not in cards or cards[node].reads_gguf]
 
 
-def _running_embedders(this_node: ThisNode, among: Iterable[NodeId]) -> list[NodeId]:
+def _knowing_encoders(this_node: ThisNode, among: Iterable[NodeId]) -> list[NodeId]:
+    """The same release brought embedders and images."""
     cards = this_node.mesh.topology().by_id
     return [node for node in among if node not in cards or cards[node].runs_embedders]
 
 
-async def _is_embedder(this_node: ThisNode, model_id: ModelId) -> bool:
+async def _has_encoder(this_node: ThisNode, model_id: ModelId) -> bool:
     try:
-        return (await this_node.model_cards.get(model_id)).card.embedder is not None
+        card = (await this_node.model_cards.get(model_id)).card
+        return bool(card.embedder or card.vision)
     except MeshinferError:  # the planner reports it
         return False
 
