@@ -13,7 +13,7 @@ from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, post
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids, usable_context
-from meshinfer.cli.load import cache_tokens, is_answering
+from meshinfer.cli.load import cache_tokens, is_answering, is_embedder
 from meshinfer.cli.models import remove_model, store_of
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -113,7 +113,7 @@ def ps(
             format_bytes(sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])),
             printable("; ".join(dict.fromkeys(processors))),
             str(usable_context(url, api_key, each["model_id"]) or "-"),
-            str(cache_tokens(each["placement"])),
+            "-" if is_embedder(each) else str(cache_tokens(each["placement"])),
             _state(each) + (", pinned" if each["model_id"] in pinned else ""),
             route(each, nodes),
             *([each["instance_id"]] if verbose else []),
@@ -125,7 +125,7 @@ def ps(
 
 def _state(instance: Any) -> str:
     if instance["state"] == "ready":
-        return "answering" if is_answering(instance) else "ready"
+        return "ready" if not is_answering(instance) else "embedding" if is_embedder(instance) else "answering"
     return "broken" if instance["state"] == "broken" else f"{instance['state']} {instance['progress']:.0%}"
 
 

@@ -220,6 +220,11 @@ def is_answering(instance: Instance) -> bool:
     return any(seat.get("sessions") for seat in instance["seats"])
 
 
+def is_embedder(placed: Any) -> bool:
+    """Whether an instance or a preview is that of an embedding model or reranker. These have no KV cache."""
+    return bool((placed.get("placement") or {}).get("embedder"))
+
+
 def cache_tokens(placement: Any) -> int:
     """The size of a placement's KV cache, which its conversations share."""
     return placement["context_tokens"] * placement["concurrency"]
@@ -233,7 +238,7 @@ def has_cache_for(placement: Any, context: int | None, concurrency: int | None) 
 
 def has_format(placement: Any, kv_cache: str | None) -> bool:
     """Whether a placement has the KV format that a user has chosen."""
-    return kv_cache in {None, "auto", placement.get("kv_cache")}
+    return kv_cache in {None, "auto", placement.get("kv_cache")} or placement.get("embedder", False)
 
 
 def engine_wishes(engine: str | None, experts_on_disk: bool = False) -> dict[str, Any]:
@@ -264,6 +269,8 @@ def _met_by(wish: dict[str, Any], running: Any) -> dict[str, Any]:
 
 
 def _reserves(placement: Any, context: int | None, concurrency: int | None) -> bool:
+    if placement.get("embedder"):
+        return True
     return context in {None, placement["context_tokens"]} and concurrency in {None, placement["concurrency"]}
 
 

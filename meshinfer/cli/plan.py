@@ -14,7 +14,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, format_rate, format_seconds, format_wait, parse_memory
 from meshinfer.cli.agent_client import get, given
 from meshinfer.cli.agent_lookup import agent_url, mesh_model, mesh_model_ids
-from meshinfer.cli.load import cache_tokens, engine_wishes
+from meshinfer.cli.load import cache_tokens, engine_wishes, is_embedder
 from meshinfer.cli.options import (
     ActivationsOption,
     ApiKeyOption,
@@ -225,11 +225,11 @@ def previews(
         parts += (Text(printable(line)) for line in engine_lines(plans[0], nodes))
         if on_disk := plans[0].get("on_disk"):
             parts.append(Text(printable(on_disk), style="yellow"))
-        parts += map(Text, other_formats(plans[0], nodes))
+        parts += map(Text, () if is_embedder(plans[0]) else other_formats(plans[0], nodes))
         if _lacks_snapshots(plans[0]):
             parts.append(Text(_NO_SNAPSHOTS, style="yellow"))
         if plans[0].get("prediction"):
-            parts.append(Text(figures(plans[0]["prediction"])))
+            parts.append(Text((embedder_figures if is_embedder(plans[0]) else figures)(plans[0]["prediction"])))
         parts.append(Text(printable(f"{plans[0]['reason']}"), style="dim"))
     elif fitting := max((each.get("fitting_context_tokens") or 0 for each in refusals), default=0):
         parts.append(Text(f"This context is too long. The model fits with --context {fitting}.", style="bold red"))
@@ -293,6 +293,8 @@ def route(preview: Any, nodes: dict[str, Any]) -> str:
 
 def reserved(preview: Any) -> str:
     """The KV cache that the placement reserves at first. Without --concurrency that depends on what is free."""
+    if is_embedder(preview):
+        return ""
     placement = preview.get("placement") or {}
     formats = {each.get("kv_cache") for each in preview.get("memory", ())}
     kv_format = formats.pop() if len(formats) == 1 else preview.get("kv_cache")
@@ -333,15 +335,17 @@ def memory_table(preview: Any, nodes: dict[str, Any]) -> Table:
     # Both are parts of `kv_bytes`. Only models with recurrent layers or sliding windows have them.
     optional = {"STATE": "state_bytes", "SNAPSHOTS": "snapshot_bytes"}
     apart = {heading: part for heading, part in optional.items() if any(each.get(part) for each in preview["memory"])}
-    headings = ("NODE", "LAYERS", "WEIGHTS", "KV CACHE", *apart, "PREFILL", "RUNNER", "NEEDS", "HAS")
+    middle = ("WORKING",) if is_embedder(preview) else ("KV CACHE", *apart, "PREFILL")
+    headings = ("NODE", "LAYERS", "WEIGHTS", *middle, "RUNNER", "NEEDS", "HAS")
     table = Table(*headings, right=headings[1:])
     for seat, memory in zip(preview["seats"], preview["memory"], strict=True):
         shown = [memory[part] for part in apart.values()]
+        caches = () if is_embedder(preview) else (memory["kv_bytes"] - sum(shown), *shown)
         rest = (memory[part] for part in ("activation_bytes", "overhead_bytes", "need_bytes", "free_bytes"))
         table.add_row(
             name_of(seat["node_id"], nodes),
             f"{seat['start']}–{seat['end'] - 1}",
-            *map(format_bytes, (memory["weight_bytes"], memory["kv_bytes"] - sum(shown), *shown, *rest)),
+            *map(format_bytes, (memory["weight_bytes"], *caches, *rest)),
         )
     return table
 
@@ -358,12 +362,25 @@ def figures(prediction: Any) -> str:
     )
 
 
+def embedder_figures(prediction: Any) -> str:
+    note = "" if prediction["is_measured"] else "; partly based on assumptions"
+    rate = format_rate(1 / prediction["objective_seconds"])
+    return f"Predicted: {rate} inputs/s of {prediction['prompt_tokens']} tokens each{note}"
+
+
 def explanation(answer: list[Any], nodes: dict[str, Any]) -> RenderableType:
     """All terms of all predictions."""
     parts: list[RenderableType] = []
     for preview in answer:
         prediction = preview.get("prediction")
         if not prediction:
+            continue
+        if is_embedder(preview):
+            (stage,) = prediction["stages"]
+            parts += ["", Text(route(preview, nodes), style="bold"), Text(embedder_figures(prediction))]
+            parts.append(
+                Text(printable(f"{stage['flops_per_second'] / 1e12:.3g} TFLOP/s; {stage['assumed'] or 'measured'}"))
+            )
             continue
         meta = preview.get("instance_meta", "Libp2p")
         heading = f"{preview.get('sharding', '')}{'' if meta == 'Libp2p' else f' over {meta}'}  "

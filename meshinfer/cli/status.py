@@ -15,7 +15,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import format_bytes, format_layers, format_seconds, format_wait
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agent_lookup import agent_url
-from meshinfer.cli.load import cache_tokens
+from meshinfer.cli.load import cache_tokens, is_embedder
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, VerboseOption
 from meshinfer.cli.progress import transfer_text
 from meshinfer.cli.terminal import Table, out, print_json, printable, with_home, without_details
@@ -206,12 +206,15 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
     draft += ", vision encoder" if placement.get("vision") else ""
     # libp2p: the usual, direct one.
     channel = "" if placement["channel"] == "libp2p" else f" over {placement['channel']} (not encrypted)"
+    about = f"{placement['strategy']}{channel}{sent}{draft}, {reserved}"
+    if is_embedder(instance):
+        about = f"embedder, inputs of up to {placement['context_tokens']:,} tokens"
     heading = Text.assemble(
         (placement["model_id"], "bold"),
         "  ",
         (state, _STATE_STYLES.get(state, "red")),
         "" if state in {"ready", "broken"} else f" {instance['progress']:.0%}",
-        (f"  {placement['strategy']}{channel}{sent}{draft}, {reserved}{named}", "dim"),
+        (f"  {about}{named}", "dim"),
     )
     rows: list[RenderableType] = [heading]
     if instance["error"]:
@@ -227,6 +230,8 @@ def layers_of(instance: Any, nodes: dict[str, Any], *, verbose: bool = False) ->
         is_shared = sum(other["start"] == seat["start"] for other in instance["seats"]) > 1
         style = _STATE_STYLES.get(seat["state"], "red")
         roles = [role for role, at in (("first stage", 0), ("samples", last)) if index == at]
+        if is_embedder(instance):
+            roles = ["embedding"] if seat.get("sessions") else []
         if index == 0 and seat.get("micro_batches"):
             sessions, batches = seat["sessions"], seat["micro_batches"]
             roles.append(

@@ -88,6 +88,9 @@ class News:
                 yield f"The KV cache of {now.model} {change} to {now.pool_tokens} tokens."
         for key, last in known.items():
             if key not in self._instances:
+                if any(each.placement.embedder and each.placement.model_id == last.model for each in found.values()):
+                    yield f"{last.model} no longer runs on {names.get(last.nodes[0], 'one of its nodes')}."
+                    continue
                 gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
                 yield (
                     f"{last.model} stopped, because {_listed(gone)} is gone. The next request loads it again."

@@ -98,10 +98,14 @@ function Places({ plans, chosen, onChange, name }) {
       (one, index) => html`<label class="choice">
         <input type="radio" name=${`plan-${name}`} checked=${index === chosen} onChange=${() => onChange(index)} />
         ${listed([...new Set(one.nodes)].map(nodeName))}${index === 0 && html`<span class="tag good">best</span>`}
-        ${one.prediction && html`<small>${speed(one.prediction.tokens_per_second_alone)}${how(one)}</small>`}
+        ${one.prediction && html`<small>${predictedSpeed(one)}${how(one)}</small>`}
       </label>`,
     )}
   </fieldset>`;
+}
+
+function predictedSpeed({ placement, prediction }) {
+  return speed(placement.embedder ? prediction.prompt_tokens / prediction.objective_seconds : prediction.tokens_per_second_alone);
 }
 
 /** What distinguishes placements on the same nodes. */
@@ -123,7 +127,7 @@ function Plan({ plan }) {
       ${plan.memory.map((seat) => html`<${Need} key=${seat.node_id} seat=${seat} />`)}
     </ul>
     <dl class="facts">
-      ${prediction && html`<div><dt>Speed</dt><dd>${speed(prediction.tokens_per_second_alone)}${!prediction.is_measured && html` <small>estimated</small>`}</dd></div>`}
+      ${prediction && html`<div><dt>Speed</dt><dd>${predictedSpeed(plan)}${!prediction.is_measured && html` <small>estimated</small>`}</dd></div>`}
       <${Pool} placement=${plan.placement} />
       <${Engines} seats=${plan.seats} texts=${plan.runs_on} />
     </dl>

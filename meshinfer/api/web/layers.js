@@ -12,8 +12,9 @@ export const STATES = {
   broken: ["bad", "stopped"],
 };
 
-/** An entry for a list of facts: the KV cache that all answers share. */
-export function Pool({ placement: { context_tokens: context, concurrency } }) {
+/** An entry for a list of facts: the KV cache that all answers share. An embedder has none. */
+export function Pool({ placement: { context_tokens: context, concurrency, embedder } }) {
+  if (embedder) return html`<div><dt>Longest input</dt><dd>${count(context, "token")}</dd></div>`;
   return html`<div><dt>KV cache</dt><dd>${count(context * concurrency, "token")} <small>grows as needed</small></dd></div>`;
 }
 

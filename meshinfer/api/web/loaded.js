@@ -36,6 +36,7 @@ function Why({ instance }) {
     const { context_tokens: context, concurrency } = instance.placement;
     const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency, ...engineWishes(instance) });
     const [best] = (await call("GET", `instance/previews?${query}`)).previews;
+    if (instance.placement.embedder && !best.error) return setReason("it runs whole on one node, and on further nodes while there is much to index");
     setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
   };
   return html`<details onToggle=${(event) => event.currentTarget.open && run(ask)}>
@@ -51,7 +52,8 @@ function Instance({ instance }) {
   const sessions = Math.max(...instance.seats.map((seat) => seat.sessions ?? 0));
   const [tone, words] = STATES[instance.state];
   const unload = () => {
-    if (sessions > 0 && !confirm(`${count(sessions, "request")} will end with an error. Unload anyway?`)) return;
+    const ending = instance.placement.embedder ? "Running requests may" : `${count(sessions, "request")} will`;
+    if (sessions > 0 && !confirm(`${ending} end with an error. Unload anyway?`)) return;
     unloading.run(() => call("DELETE", `instance/${instance.instance_id}`));
   };
   const model = instance.model_id;
@@ -66,7 +68,7 @@ function Instance({ instance }) {
     <dl class="facts">
       <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>
       <${Pool} placement=${instance.placement} />
-      <div><dt>Running requests</dt><dd>${sessions}</dd></div>
+      <div><dt>Running ${instance.placement.embedder ? "batches" : "requests"}</dt><dd>${sessions}</dd></div>
       <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />
     </dl>
     <${Why} instance=${instance} />

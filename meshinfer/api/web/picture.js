@@ -154,7 +154,7 @@ function joined(links) {
 function Pipeline({ instance, onChoose }) {
   const { answers, isPrefill, speed: tokensPerSecond } = instance.activity;
   const [tone, state] = STATES[instance.state];
-  const working = isPrefill ? "prefill" : [count(answers, "request"), tokensPerSecond > 0 && speed(tokensPerSecond)].filter(Boolean).join(" · ");
+  const working = instance.placement.embedder ? "embedding" : isPrefill ? "prefill" : [count(answers, "request"), tokensPerSecond > 0 && speed(tokensPerSecond)].filter(Boolean).join(" · ");
   const [choose, leave] = [() => onChoose(instance.instance_id), () => onChoose(null)];
   return html`<li class="card" tabindex="0" onPointerEnter=${choose} onFocus=${choose} onPointerLeave=${leave} onBlur=${leave}>
     <div class="title">
