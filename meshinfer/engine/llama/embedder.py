@@ -38,8 +38,6 @@ class LlamaEmbedder:
         self.dimensions = card.embedder.dimensions
         self._layers = layers
         self._width: int = lc.llama_model_n_cls_out(layers.model) if self._pooling is Pooling.RANK else self.dimensions
-        if self._pooling is not Pooling.RANK and (width := lc.llama_model_n_embd_out(layers.model)) != self.dimensions:
-            raise CorruptModel(f"llama.cpp computes {width} dimensions for this model", expected=str(self.dimensions))
         parameters = lc.llama_context_default_params()
         parameters.n_ctx = parameters.n_batch = max(STEP_TOKENS, self.max_tokens)
         parameters.n_ubatch, parameters.n_seq_max = graph_tokens(layers.header), _SEQUENCES

@@ -39,7 +39,6 @@ def as_embedder(card: ModelCard, header: GgufHeader) -> ModelCard:
     mask_bytes = 6 * tokens * max(tokens, cached)  # in 32 and in 16 bits
     step_bytes = 4 * tokens * (3 * card.intermediate_size + 12 * card.hidden_size)
     is_reranker = pooling is Pooling.RANK
-    width = header.shapes.get("dense_3.weight") or header.shapes.get("dense_2.weight") or (card.hidden_size,)
     return replace(
         card,
         max_context_tokens=longest,
@@ -52,7 +51,7 @@ def as_embedder(card: ModelCard, header: GgufHeader) -> ModelCard:
         engines=(EngineCard(LLAMA_ENGINE, (), "it is an embedder"),),
         embedder=EmbedderCard(
             "rerank" if is_reranker else "embed",
-            1 if is_reranker else width[0],
+            1 if is_reranker else header.get("embedding_length_out") or card.hidden_size,
             is_normalised=not is_reranker,  # a GGUF file does not say; llama.cpp's server and Ollama normalise
             working_bytes=cache_bytes + mask_bytes + step_bytes,
         ),

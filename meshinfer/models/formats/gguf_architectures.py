@@ -96,10 +96,12 @@ def _other_kind(header: GgufHeader) -> str:
     """What the file is if it is neither a text generator nor an embedder."""
     if kind := _FILE_TYPES.get(str(header.metadata.get("general.type"))) or NOT_TEXT.get(header.architecture):
         return kind
+    if header.get("decision.block_count") and (header.get("attention.causal") is False or gguf_pooling(header)):
+        return _CLASSIFIER
     if pooling := gguf_pooling(header):
         return _unusable_head(header) if pooling is Pooling.RANK else ""
     if header.get("attention.causal") is False:
-        return _CLASSIFIER if header.get("decision.block_count") else "a text encoder"
+        return "a text encoder"
     has_first_layer = any(name.startswith("blk.0.") for name in header.shapes)
     if not has_first_layer and any(".nextn." in name for name in header.shapes):
         return NOT_TEXT["dflash"]

@@ -30,7 +30,7 @@ from meshinfer.engine.llama import cuts
 from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import ggml_function, lc
 from meshinfer.models.formats.gguf import GgufHeader, read_header
-from meshinfer.models.formats.gguf_architectures import NOT_TEXT, VERDICTS_FILE, Verdict
+from meshinfer.models.formats.gguf_architectures import GGUF_EMBEDDERS, NOT_TEXT, VERDICTS_FILE, Verdict
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES, VOCABULARY
@@ -220,7 +220,10 @@ def known_architectures() -> list[str]:
 def all_verdicts(results: Mapping[str, Result]) -> dict[str, Verdict]:
     """For every text architecture of llama.cpp."""
     tested: dict[str, Verdict] = {**dict.fromkeys(UNIMPLEMENTED, "fails"), **verdicts_of(results)}
-    return {name: tested.get(name, "untested") for name in sorted(known_architectures()) if name not in NOT_TEXT}
+    return {
+        name: tested.get(name, "untested")
+        for name in sorted(set(known_architectures()) - GGUF_EMBEDDERS - NOT_TEXT.keys())
+    }
 
 
 def table_of(verdicts: Mapping[str, Verdict]) -> str:
