@@ -60,7 +60,7 @@ class ImageTemplate:
     @cached_property
     def image_text(self) -> str:
         """What the template writes for an image part, without the whitespace around it. Empty if it knows none."""
-        first, last = ({"type": "text", "text": text, "probe_key": ""} for text in ("probe_a", "probe_z"))
+        first, last = ({"type": "text", "text": text} for text in ("probe_a", "probe_z"))
         try:
             plain, shown = (
                 self._template.render([{"role": "user", "content": parts}])
@@ -68,7 +68,7 @@ class ImageTemplate:
             )
         except BadInput:
             return ""
-        if "probe_z" not in plain or "probe_key" in plain:  # it ignores a list, or prints it
+        if not re.search(r"probe_a\s*probe_z", plain):  # it ignores a list, prints it, or makes a message of each part
             return ""
         # An image that is moved behind the texts may begin like the marker that follows it.
         start = min(len(commonprefix([plain, shown])), plain.index("probe_z") + len("probe_z"))  # noqa: RUF071 - no paths

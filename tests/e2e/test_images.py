@@ -15,7 +15,7 @@ from tests.e2e.vision_mesh import data_url, picture, question_about, reference, 
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-QUESTION = "What shape is this, and what is its color?"
+QUESTION = "What color is the shape in this picture?"
 TOKENS = 16
 
 

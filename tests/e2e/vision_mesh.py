@@ -7,9 +7,12 @@ import io
 import json
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +30,8 @@ LAYERS = {"alpha": 12, "beta": 18}
 
 def smolvlm(directory: Path, *, has_tiles: bool = False) -> Path:
     """The checkpoint, in `directory`. Skips the test without the hub. With tiles, a picture takes a minute on two cores."""
-    pytest.importorskip("mlx_vlm")
+    if not find_spec("mlx_vlm"):
+        pytest.skip("mlx-vlm is not installed")
     try:
         files = huggingface_hub.snapshot_download(REPOSITORY, allow_patterns=["*.json", "model.safetensors"])
     except (OSError, huggingface_hub.errors.HfHubHTTPError) as error:
@@ -78,12 +82,28 @@ def question_about(file: bytes, question: str) -> Any:
 @cache
 def reference(source: Path, file: bytes, question: str, tokens: int) -> tuple[str, int, int]:
     """The greedy response of mlx-vlm alone in float32, the number of its prompt's tokens, and that of its own."""
+    command = [sys.executable, "-m", __name__, str(source), question, str(tokens)]
+    root = Path(__file__).parents[2]
+    done = subprocess.run(command, input=file, capture_output=True, cwd=root, timeout=600, check=False)
+    assert done.returncode == 0, done.stderr.decode(errors="replace")
+    return tuple(json.loads(done.stdout.splitlines()[-1]))
+
+
+def _print_reference(source: str, question: str, tokens: str) -> None:
+    """In a process of its own, because the CPU kernels load before MLX. Without them a picture takes minutes."""
+    from meshinfer.engine.mlx.platform import prepare_process
+
+    prepare_process()
     import mlx.core as mx
     import mlx_vlm
 
-    model, processor = mlx_vlm.load(str(source))
+    model, processor = mlx_vlm.load(source)
     model.set_dtype(mx.float32)
     prompt: Any = mlx_vlm.apply_chat_template(processor, model.config, question, num_images=1)
-    image: Any = [PIL.Image.open(io.BytesIO(file))]
-    result = mlx_vlm.generate(model, processor, prompt, image, max_tokens=tokens, temperature=0.0)
-    return result.text, result.prompt_tokens, result.generation_tokens
+    image: Any = [PIL.Image.open(io.BytesIO(sys.stdin.buffer.read()))]
+    result = mlx_vlm.generate(model, processor, prompt, image, max_tokens=int(tokens), temperature=0.0)
+    sys.stdout.write(f"\n{json.dumps([result.text, result.prompt_tokens, result.generation_tokens])}\n")
+
+
+if __name__ == "__main__":
+    _print_reference(*sys.argv[1:])
