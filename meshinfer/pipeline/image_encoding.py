@@ -23,7 +23,7 @@ from meshinfer.pipeline.image_positions import span_of
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.wire.images import Image, PromptImage
-from meshinfer.wire.records import AskLayouts, ImageFile, ImageWanted, Layout, SessionFailed
+from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, Layout, SessionFailed
 
 log = logging.getLogger(__name__)
 
@@ -66,15 +66,13 @@ class ImageEncoding:
         """The session whose image is being encoded, if there is one."""
         return self._encoding[:1] if self._encoding else ()
 
-    def send_layouts(self, ask: AskLayouts, channel: Channel) -> None:
-        """Reply with the layout of each size, up to the first error."""
+    def layout(self, ask: AskLayout) -> Layout | SessionFailed:
+        """The reply to an origin."""
         try:
-            for width, height in ask.sizes:
-                with self._encoder() as encoder:
-                    layout = encoder.layout(width, height)
-                send_record(channel, Layout(ask.session_id, width, height, layout))
+            with self._encoder() as encoder:
+                return Layout(ask.session_id, encoder.layout(ask.width, ask.height))
         except MeshinferError as error:
-            send_record(channel, SessionFailed(ask.session_id, error.code, str(error)[:2048]))
+            return SessionFailed(ask.session_id, error.code, str(error)[:2048])
 
     def add(self, session: ScheduledSession) -> None:
         if session.record.images:

@@ -58,7 +58,7 @@ from meshinfer.pipeline.waiting_sessions import ScheduledSession, WaitingSession
 from meshinfer.planning.kv_pool import KvPool, PoolClaim
 from meshinfer.planning.memory import PROMPTS_AT_ONCE
 from meshinfer.wire.images import with_placeholders
-from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed
+from meshinfer.wire.records import AskLayout, OpenSession, Prefilled, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import MAX_STARTED, Kept, SessionStart, StepAnswer, StepControl
 
@@ -71,6 +71,8 @@ LEAST_WAIT_SECONDS = 0.1
 HELD_UP_SECONDS = 0.5
 """A wait that ends so much later than it should means that this process was stopped: the other stages may have been, too, or
 their answer lies in the socket. The time for the step then begins again."""
+ENCODING_SECONDS = 0.1
+"""A turn of the vision encoder has slices until this time is over: some take microseconds. Raising it delays others' tokens."""
 LONG_PROMPT_TOKENS = 512
 """A first stage that has joined in a repair asks the others about prompts of this length, even without a hit of its own. That takes
 one traversal of the pipeline: less than 1 % of their prefill."""
@@ -187,6 +189,10 @@ class FirstStage:
         age = 0 if has_begun else 1, self._numbers
         self._waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age))
 
+    def send_layout(self, ask: AskLayout, channel: Channel) -> None:
+        send_record(channel, self.images.layout(ask))
+        self._pending.overlook()
+
     def cancel(self, session_id: str, channel: Channel) -> None:
         """End a session at its origin's request; an unknown one has ended already."""
         self._end_where(lambda s: s.channel is channel and s.record.session_id == session_id)
@@ -294,10 +300,11 @@ class FirstStage:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _encode(self, number: int) -> None:
-        """Run a slice of the vision encoder in place of the session's chunk."""
+        """Run the vision encoder in place of the session's chunk."""
         began = self._now()
         try:
-            self.images.encode(number)
+            while self.images.is_due(number) and self._now() < began + ENCODING_SECONDS:
+                self.images.encode(number)
         except MeshinferError as error:
             self._fail(number, error.code, str(error)[:2048])
             self._end([number])

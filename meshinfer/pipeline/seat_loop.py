@@ -50,7 +50,7 @@ from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
     ORIGIN_RECORDS,
-    AskLayouts,
+    AskLayout,
     CancelSession,
     ImageFile,
     OpenSession,
@@ -398,7 +398,7 @@ class SeatLoop:
 
     def _receive_record(self, channel: Channel, frame: Frame) -> None:
         record = ORIGIN_RECORDS.decode(frame.control, MAX_RECORD_BYTES)
-        if isinstance(record, OpenSession | AskLayouts):
+        if isinstance(record, OpenSession | AskLayout):
             if self._first_stage is None or not self._has_all_channels or self._broken:
                 code = "peer_lost" if self._broken else "refused"
                 what = (
@@ -409,7 +409,7 @@ class SeatLoop:
             elif isinstance(record, OpenSession):
                 self._first_stage.open(record, channel)
             else:
-                self._first_stage.images.send_layouts(record, channel)
+                self._first_stage.send_layout(record, channel)
         elif isinstance(record, ImageFile):
             if self._first_stage is not None:
                 self._first_stage.images.arrived(record, channel)

@@ -41,6 +41,7 @@ def node_card(
         computes_float32=False,
         load=0.0,
         reads_gguf=True,
+        reads_images=True,
         runs_embedders=True,
         models=tuple(HeldModel(model_id, digest, 1) for model_id, digest in holds),
     )

@@ -31,6 +31,7 @@ from meshinfer.pipeline.disk_cache import DiskCache
 from meshinfer.pipeline.mailbox import Broken, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
+from meshinfer.testing.exact_images import ExactEncoder
 from meshinfer.testing.fake_channel import FakeChannel, certificate_of
 from meshinfer.testing.network import SimNetwork
 from meshinfer.testing.virtual_seat import TimedStage, VirtualChannel, VirtualExchange, VirtualMailbox, VirtualWire
@@ -38,6 +39,7 @@ from meshinfer.testing.virtual_thread import VirtualThread
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.transport.dialling import Unanswered
 from meshinfer.wire.frames import Frame, FrameKind
+from meshinfer.wire.images import Image
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
@@ -83,6 +85,8 @@ class FakeSpeed:
     """Duration of a decode step on one stage."""
     prefill_seconds_per_token: float = 0.0
     """Duration of a prompt token on one stage."""
+    slice_seconds: float = 0.2
+    """Duration of a slice of the vision encoder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +112,8 @@ class FakeFabric:
         self.speed = speed or FakeSpeed()
         self.witness: Callable[[Step], None] = lambda _: None
         """Called after each stage's part of a step."""
+        self.encoded: list[tuple[NodeId, Image]] = []
+        """Each time that a vision encoder has begun with an image."""
         self.slowdowns: dict[NodeId, float] = {}
         """Factors on the duration of steps on throttled nodes."""
         self.recurrent_models: set[str] = set()
@@ -405,6 +411,8 @@ class FakeRunner:
         self._stage = TimedStage(
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
+        if self._stage.vision:
+            self._stage.vision = ExactEncoder(self._encode)
         if store := self._fabric.block_stores.get(self.node_id):
             self._stage.use_disk(DiskCache.of_seat(store, load, TimedStage.block_format))
         exchange: Any = partial(VirtualExchange, thread)
@@ -412,6 +420,11 @@ class FakeRunner:
             parts = self._stage, self._mailbox, self._counters, self._say
             self._loop = SeatLoop(load, *parts, sleep=thread.sleep, exchange=exchange)
             load = load.rebound(self._loop.run())
+
+    def _encode(self, image: Image, index: int) -> None:
+        if index == 0:
+            self._fabric.encoded.append((self.node_id, image))
+        self._thread.sleep(self._fabric.speed.slice_seconds)
 
     def _compute(self, load: LoadSeat, control: StepControl, prompt_tokens: int) -> None:
         """Take the time of a forward pass, and report it to the witness."""

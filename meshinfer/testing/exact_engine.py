@@ -20,13 +20,16 @@ import numpy as np
 from meshinfer.base.errors import ProtocolError
 from meshinfer.caches.blocks import KvBlock, block_start
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, Sample, SampleInput
+from meshinfer.pipeline.image_positions import indivisible
 from meshinfer.pipeline.prefix_cache import shared_length
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
+from meshinfer.testing.exact_images import ExactEncoder, with_features
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Tensor, TensorSpec
+from meshinfer.wire.images import FIRST_IMAGE_ID
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
 
@@ -101,6 +104,7 @@ class _Sampler:
         self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, meanwhile: Any = None
     ) -> list[Sample]:
         del meanwhile
+        assert all(max(each.seen, default=0) < FIRST_IMAGE_ID for each in inputs), "penalties get image ids"
         rows = zip(logits, inputs, strict=True)
         return [Sample(exact_token(tokens, each.sampling.seed) % vocab_size) for tokens, each in rows]
 
@@ -134,6 +138,7 @@ class _Drafter:
         stops: Collection[int] = (),
     ) -> list[int]:
         sequence = list(tokens)
+        assert max(sequence) < FIRST_IMAGE_ID, "a drafter gets image ids"
         for _ in range(most):
             self._cached = list(sequence)
             token = exact_token(sequence, sampling(sequence).sampling.seed) % self._vocab_size
@@ -174,6 +179,7 @@ class ExactStage(PipelineStage):
         self.vocab_size, self.sampler = vocab_size, _Sampler()
         self.draft = _Drafter(vocab_size) if load.draft_path else None
         self.mtp = _Head(vocab_size) if placement.mtp and seat.end == placement.layer_count else None
+        self.vision = ExactEncoder() if placement.vision and load.seat_index == 0 else None
         self.inputs = _DIGESTS if seat.start else ()
         self.outputs = _DIGESTS if seat.end < placement.layer_count else ()
         self.cache_sizes = [CacheSize(_LAYER_BYTES, state_bytes=_STATE_BYTES * is_recurrent) for _ in self._layers]
@@ -209,7 +215,7 @@ class ExactStage(PipelineStage):
         rows: list[list[int]] = []
         for row, ((number, _, count), ids) in enumerate(zip(control.rows, tokens.tolist(), strict=True)):
             cache = self._caches.get(number) or self._caches.setdefault(number, self.new_cache())
-            cache.append(ids[:count])
+            cache.append(self._input_of(number, cache.length, ids[:count]))
             if carried:
                 expected = cache.activations(self._layers.start, count)
                 assert carried[0][row, :count].tolist() == expected, f"the stages disagree about session {number}"
@@ -218,6 +224,13 @@ class ExactStage(PipelineStage):
             elif control.samples:
                 rows += [cache.tokens[: cache.length - later] for later in reversed(range(count))]
         return (self.token_array(rows),) if self.outputs else rows or None
+
+    def _input_of(self, session: int, position: int, ids: Sequence[int]) -> Sequence[int]:
+        if not (images := self.images_of(session)):
+            return ids
+        assert not indivisible(images, position), "a step begins within a bidirectional run"
+        assert not indivisible(images, position + len(ids)), "a step ends within a bidirectional run"
+        return with_features(ids, images, position, self.image_features) if self.leads and not self.inputs else ids
 
     def token_array(self, rows: Sequence[Sequence[int]]) -> Array:
         return np.array(rows, np.int32)

@@ -12,8 +12,8 @@ If the response has to match a grammar, the last stage gets it first:
 
 For images, only with a first stage that has a vision encoder:
 
-    origin → first stage             AskLayouts, before the prompt is built
-    first stage → origin             a Layout for each size, or SessionFailed
+    origin → first stage             AskLayout, before the prompt is built
+    first stage → origin             Layout, or SessionFailed
     first stage → origin             ImageWanted, if it lacks an image's features
     origin → first stage             ImageFile
 
@@ -29,7 +29,7 @@ from meshinfer.base.bounds import at_least, between, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
 from meshinfer.wire.codec import Registry
-from meshinfer.wire.images import MAX_IMAGES, Image, ImageDigest, ImageLayout, PromptImages, Side
+from meshinfer.wire.images import Image, ImageDigest, ImageLayout, PromptImages, Side
 
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
@@ -158,20 +158,19 @@ class GrammarReady:
 
 
 @dataclass(frozen=True, slots=True)
-class AskLayouts:
-    """Origin → first stage: which tokens do images of these (width, height) have? It opens no session."""
-
-    session_id: WireSessionId
-    sizes: Annotated[tuple[tuple[Side, Side], ...], sized(1, MAX_IMAGES)]
-
-
-@dataclass(frozen=True, slots=True)
-class Layout:
-    """First stage → origin: the reply for one size of `AskLayouts`."""
+class AskLayout:
+    """Origin → first stage: which tokens does an image of this size have? It opens no session."""
 
     session_id: WireSessionId
     width: Side
     height: Side
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """First stage → origin: the reply to `AskLayout`."""
+
+    session_id: WireSessionId
     layout: ImageLayout
 
 
@@ -244,12 +243,12 @@ class SessionFailed:
     what: Annotated[str, sized(0, 2048)]
 
 
-OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayouts | ImageFile
+OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile
 SessionRecord = Prefilled | Token | SessionFailed | Layout
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
-ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayouts, ImageFile)
+ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile)
 RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted)
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

@@ -6,15 +6,15 @@ A query gets its instance as a request does (`answering`), so it places the mode
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.wire.images import ImageLayout
-from meshinfer.wire.records import AskLayouts, Layout, SessionRecord
+from meshinfer.wire.records import AskLayout, Layout, SessionRecord
 from meshinfer.wire.requests import Finished
 
 MOST_TOKENS = 2**19
@@ -38,9 +38,9 @@ class LayoutCache:
             self._layouts.move_to_end((digest, size))
         return found
 
-    def add(self, digest: str, layouts: Mapping[Size, ImageLayout]) -> None:
-        self._layouts.update({(digest, size): layout for size, layout in layouts.items()})
-        tokens = sum(len(layout.token_ids) for layout in self._layouts.values())
+    def add(self, digest: str, size: Size, layout: ImageLayout) -> None:
+        self._layouts[digest, size] = layout
+        tokens = sum(len(each.token_ids) for each in self._layouts.values())
         while tokens > MOST_TOKENS:
             tokens -= len(self._layouts.popitem(last=False)[1].token_ids)
 
@@ -52,22 +52,25 @@ class LayoutQuery(Answering):
     sizes: tuple[Size, ...]
     found: dict[Size, ImageLayout]
     cache: LayoutCache
-    _missing: set[Size] = field(default_factory=set[Size])
+    _reply: ImageLayout | None = None
 
     async def _run_on(self, instance: Instance) -> bool:
-        session_id, self._missing = self.request.session_id, set(self.sizes)
-        channels = await self.channels.get(instance)
-        try:
-            await self._relay(channels.ask_layouts(AskLayouts(session_id, self.sizes)), channels)
-        finally:
-            channels.end(session_id, cancel=False)
-        self.cache.add(instance.placement.model_digest, {size: self.found[size] for size in self.sizes})
+        session_id, channels = self.request.session_id, await self.channels.get(instance)
+        # One at a time: each may take half a second, and the first stage runs other sessions' steps in between.
+        for size in self.sizes:
+            if size not in self.found:
+                try:
+                    await self._relay(channels.ask_layout(AskLayout(session_id, *size)), channels)
+                finally:
+                    channels.end(session_id, cancel=False)
+                assert self._reply is not None
+                self.found[size] = self._reply
+                self.cache.add(instance.placement.model_digest, size, self._reply)
         await self.events.send(Finished("stop", instance.placement.node_ids))
         return True
 
     async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
         if not isinstance(record, Layout):
             return await super()._take(node, record)
-        self.found[record.width, record.height] = record.layout
-        self._missing.discard((record.width, record.height))
-        return "" if self._missing else "stop"
+        self._reply = record.layout
+        return "stop"

@@ -38,7 +38,7 @@ from meshinfer.transport.dialling import Unanswered
 from meshinfer.wire.images import Image
 from meshinfer.wire.messages import OpenChannel
 from meshinfer.wire.records import (
-    AskLayouts,
+    AskLayout,
     CancelSession,
     GrammarReady,
     ImageFile,
@@ -88,7 +88,7 @@ class InstanceChannels:
         self._channels = (self._first,) if first is last else (self._first, self._last)
         self._queues: dict[SessionId, trio.MemorySendChannel[ReceivedRecord]] = {}
         """Exactly the sessions that are open on these channels."""
-        self._to_open: dict[SessionId, OpenSession | AskLayouts] = {}
+        self._to_open: dict[SessionId, OpenSession | AskLayout] = {}
         """Sessions not yet sent to the first stage, in order."""
         self._grammars: dict[SessionId, UseGrammar] = {}
         """Grammars not yet sent to the last stage."""
@@ -134,9 +134,9 @@ class InstanceChannels:
         self._has_records.set()
         return receive
 
-    def ask_layouts(self, ask: AskLayouts) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+    def ask_layout(self, ask: AskLayout) -> trio.MemoryReceiveChannel[ReceivedRecord]:
         """As `open`. The caller must `end` it too."""
-        receive = self._listen(ask.session_id, len(ask.sizes))
+        receive = self._listen(ask.session_id, 1)
         self._to_open[ask.session_id] = ask
         self._has_records.set()
         return receive

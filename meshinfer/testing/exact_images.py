@@ -1,0 +1,89 @@
+"""The exact engine's vision encoder, and prompts with images for it.
+
+An image's features are the image ids of the file that was encoded, and the first stage takes them for its tokens. So a response is
+`exact_answer` of its prompt only if each position got the right row of the right image.
+
+An image of width × height has `height` runs of `width` tokens, which are bidirectional if the width is odd.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from meshinfer.base.errors import BadInput
+from meshinfer.engine.interface import Features
+from meshinfer.planning.model_card import TensorBytes, VisionCard
+from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, image_ids, place_image, run_parts
+from meshinfer.wire.requests import GenerateRequest
+
+SMALL_ENCODER = VisionCard("mlx", TensorBytes(2**19), 2**18, image_flops=10**6, image_tokens=40)
+MOST_WIDTH = 2000
+BROKEN = b"broken"
+"""A file with this content fails in its last slice."""
+_MARKER, _PLACEHOLDER = 250, 251
+
+
+def exact_image(content: bytes, width: int = 20, height: int = 2) -> Image:
+    data = b"%d %d %s" % (width, height, content)
+    return Image(hashlib.sha256(data).digest(), width, height, data)
+
+
+def exact_layout(width: int, height: int) -> ImageLayout:
+    if width > MOST_WIDTH:
+        raise BadInput(f"an image is {width} pixels wide", expected=f"at most {MOST_WIDTH}")
+    starts = range(1, height * (width + 1), width + 1)
+    runs = tuple(ImageRun(start, width, _PLACEHOLDER, is_bidirectional=width % 2 == 1) for start in starts)
+    return ImageLayout((_MARKER, *(*[_PLACEHOLDER] * width, _MARKER) * height), runs)
+
+
+def exact_prompt(*parts: Sequence[int] | Image) -> tuple[tuple[int, ...], tuple[PromptImage, ...]]:
+    """The ids and the images of a prompt of tokens and images."""
+    ids, images = list[int](), list[PromptImage]()
+    for part in parts:
+        if isinstance(part, Image):
+            own, image = place_image(part.digest, exact_layout(part.width, part.height), len(ids))
+            images.append(image)
+            ids += own
+        else:
+            ids += part
+    return tuple(ids), tuple(images)
+
+
+def with_prompt(request: GenerateRequest, *parts: Sequence[int] | Image) -> GenerateRequest:
+    ids, images = exact_prompt(*parts)
+    files = tuple(dict.fromkeys(part for part in parts if isinstance(part, Image)))
+    return replace(request, prompt_ids=ids, images=images, image_files=files)
+
+
+def with_features(
+    ids: Sequence[int], images: Sequence[PromptImage], position: int, features: Mapping[bytes, Features]
+) -> list[int]:
+    """The first stage's input for the tokens from `position` on."""
+    inputs = list(ids)
+    for part in run_parts(images, position, len(ids)):
+        start, rows = part.position - position, features[part.digest][part.feature_row :]
+        inputs[start : start + part.count] = rows[: part.count].tolist()
+    return inputs
+
+
+class ExactEncoder:
+    """It takes one slice for each run, and calls `compute` with the image and the index of the slice."""
+
+    def __init__(self, compute: Callable[[Image, int], None] = lambda _image, _index: None) -> None:
+        self._compute = compute
+
+    def layout(self, width: int, height: int) -> ImageLayout:
+        return exact_layout(width, height)
+
+    def encode(self, image: Image) -> Generator[None, None, Features]:
+        for index in range(image.height):
+            self._compute(image, index)
+            yield
+        if image.data.endswith(BROKEN):
+            raise BadInput("the image cannot be decoded")
+        runs = exact_layout(image.width, image.height).runs
+        return np.array(image_ids(hashlib.sha256(image.data).digest(), runs), np.int32).ravel()
