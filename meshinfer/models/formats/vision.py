@@ -12,7 +12,8 @@ import logging
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -27,7 +28,7 @@ from meshinfer.models.formats.safetensors import TensorHeader, read_tensor_heade
 from meshinfer.models.formats.weight_files import find_weight_files, spans_of
 from meshinfer.planning.model_card import MAX_MTP_SPANS, TYPICAL_IMAGE_SIZE, TensorBytes, VisionCard
 from meshinfer.topology.placement import DEFAULT_ENGINE
-from meshinfer.wire.images import MAX_IMAGE_PIXELS
+from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +46,8 @@ _BYTES_PER_PIXEL = 100
 
 _TOWER = re.compile(
     r"(?:model\.)?(?:language_model\.(?=visual))?"
-    r"(?:visual|vision_(?:tower|model|encoder|adapter|projection)|connector|embed_vision|multi_modal_projector)\."
+    r"(?:visual|vision(?:_tower|_model|_encoder|_adapter|_projection)?|aligner|connector|embed_vision|multi_modal_projector)\."
+    r"|image_(?:start|end|newline)$"
 )
 _LAYER = re.compile(r"\.(?:layers|blocks|resblocks)\.(\d+)\.")
 _FLOATS = frozenset({"F16", "BF16", "F32"})
@@ -68,7 +70,7 @@ class VisionFamily:
     processor: str
     """Its class, below `mlx_vlm.models`."""
     placeholder: str
-    """What the chat template writes for an image."""
+    """What the processor expands. A chat template may write further tokens around it."""
     cut: Callable[[Settings, Settings, int, int], Cut]
     """From the model's config, the image processor's settings, and an image's width and height."""
     has_mrope: bool = False
@@ -110,20 +112,55 @@ def _gemma4_cut(_config: Settings, settings: Settings, _width: int, _height: int
     return Cut(1, tokens * _number(settings, "pooling_kernel_size", 3) ** 2, tokens)
 
 
-_QWEN_PLACEHOLDER = "<|vision_start|><|image_pad|><|vision_end|>"
-_QWEN3 = VisionFamily("qwen3_vl.processing_qwen3_vl.Qwen3VLProcessor", _QWEN_PLACEHOLDER, _qwen_cut, has_mrope=True)
+def _gemma3_cut(config: Settings, _settings: Settings, _width: int, _height: int) -> Cut:
+    side = _number(config, "vision_config.image_size", 896) // _number(config, "vision_config.patch_size", 14)
+    return Cut(1, side**2, _number(config, "mm_tokens_per_image", 256))
+
+
+def _mistral_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+    merge = _number(config, "spatial_merge_size", 2)
+    shrink = max(1, max(width, height) / _number(settings, "size.longest_edge", 1024))
+    side = merge * _number(config, "vision_config.patch_size", 14)
+    return _grid(int(width / shrink), int(height / shrink), side, merge, MAX_IMAGE_TOKENS)
+
+
+def _budget_cut(most_tokens: int, _config: Settings, settings: Settings, width: int, height: int) -> Cut:
+    merge = _number(settings, "merge_size", 2)
+    side = merge * _number(settings, "patch_size", 14)
+    return _grid(width, height, side, merge, _number(settings, "max_image_tokens", most_tokens))
+
+
+def _inkling_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+    merge = _number(config, "vision_config.adapter_merge_size", 2)
+    return _grid(width, height, _number(settings, "size.width", 40), merge, MAX_IMAGE_TOKENS)
+
+
+def _deepseek_cut(config: Settings, _settings: Settings, width: int, height: int) -> Cut:
+    merge = _number(config, "vision_config.downsample_ratio", 3)
+    side = merge * _number(config, "vision_config.patch_size", 14)
+    return _grid(width, height, side, merge, _number(config, "vision_config.max_image_tokens", 1024))
+
+
+_QWEN3 = VisionFamily("qwen3_vl.processing_qwen3_vl.Qwen3VLProcessor", "<|vision_start|><|image_pad|><|vision_end|>", _qwen_cut, has_mrope=True)
+_INKLING = VisionFamily("inkling2.processing_inkling2.Inkling2Processor", "<|unused_200054|>", _inkling_cut)
 
 VISION_FAMILIES: dict[str, VisionFamily] = {
+    "deepseek_v41": VisionFamily("deepseek_v41.processing_deepseek_v41.DeepseekV41Processor", "<｜deepseek_image｜>", _deepseek_cut),
+    "gemma3": VisionFamily("gemma3.processing_gemma3.Gemma3Processor", "<start_of_image>", _gemma3_cut, needs_settings=True),
     "gemma4": VisionFamily("gemma4.processing_gemma4.Gemma4Processor", "<|image|>", _gemma4_cut),
-    "idefics3": VisionFamily(
-        "idefics3.processing_idefics3.Idefics3Processor", "<image>", _idefics_cut, needs_settings=True
+    "glm5_next": VisionFamily(
+        "glm5_next.processing.Glm5NextProcessor", "<|begin_of_image|><|image|><|end_of_image|>", partial(_budget_cut, 8000)
     ),
-    "qwen3_5": _QWEN3,
-    "qwen3_5_moe": _QWEN3,
-    "smolvlm": VisionFamily(
-        "smolvlm.processing_smolvlm.SmolVLMProcessor", "<image>", _idefics_cut, needs_settings=True
+    "idefics3": VisionFamily("idefics3.processing_idefics3.Idefics3Processor", "<image>", _idefics_cut, needs_settings=True),
+    "mistral3": VisionFamily("mistral3.processing_mistral3.Mistral3Processor", "[IMG]", _mistral_cut),
+    "muse_glimmer": VisionFamily(
+        "muse_glimmer.processing_muse_glimmer.MuseGlimmerProcessor", "<|patch|>", partial(_budget_cut, 4096)
     ),
-}
+    "qwen2_5_vl": replace(_QWEN3, processor="qwen2_5_vl.processing_qwen2_5_vl.Qwen2_5_VLProcessor"),
+    "smolvlm": VisionFamily("smolvlm.processing_smolvlm.SmolVLMProcessor", "<image>", _idefics_cut, needs_settings=True),
+    **dict.fromkeys(("inkling2", "inkling2_loop"), _INKLING),
+    **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe", "qwen4", "qwen4_exp", "qwen4_moe"), _QWEN3),
+}  # fmt: skip
 """By model type. Each is compared with mlx-vlm in the tests, its encoder and its stages."""
 
 
@@ -215,9 +252,11 @@ def _measure(tensors: Sequence[TensorHeader], bits: int) -> _Tower | None:
 
 def _step_bytes(config: Settings, tower: _Tower, cut: Cut) -> int:
     """Peak memory while an image is encoded, in float32."""
-    pixels = cut.tiles * cut.patches * _number(config, "vision_config.patch_size", 16) ** 2
+    pixels = cut.tiles * cut.patches * _number(config, "vision_config.patch_size", 20) ** 2
     layer = cut.patches * (4 * tower.inner_width + 8 * tower.width)
     scores = 2 * min(SCORES_AT_ONCE, tower.width * cut.patches**2 // 32)  # without the CPU kernels
+    if config["model_type"] == "mistral3":  # a mask, and its copy
+        layer += 2 * cut.patches**2
     if config["model_type"] == "gemma4":  # it looks positions up with a one-hot matrix, and has a mask
         layer += cut.patches * (5 * _number(config, "vision_config.position_embedding_size", 10240) + 2 * cut.patches)
     return _BYTES_PER_PIXEL * pixels + 4 * (layer + scores)

@@ -10,7 +10,7 @@ import hashlib
 import io
 import json
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from meshinfer.engine.mlx.vlm.loading import build_model
 from meshinfer.wire.images import Image
+from tests.engine.mlx import vlm_models
 from tests.engine.mlx.tiny_models import _noisy
 
 VOCABULARY = 320
@@ -139,6 +140,94 @@ def _idefics(model_type: str) -> Recipe:
     )
 
 
+def _qwen2_5() -> Recipe:
+    """Its config has the language model's settings at the top."""
+    recipe = _qwen("qwen2_5_vl", {}, window_size=16, fullatt_block_indexes=[1])
+    text = {**_SIZES, "rope_theta": 100.0, "rope_scaling": {"type": "mrope", "mrope_section": [2, 1, 1]}}
+    config = {key: value for key, value in recipe.config.items() if key != "text_config"}
+    return replace(recipe, config=config | text | {"tie_word_embeddings": True})
+
+
+def _gemma3() -> Recipe:
+    text = {
+        **_SIZES, "model_type": "gemma3_text", "head_dim": 8, "query_pre_attn_scalar": 8, "sliding_window": 32,
+        "sliding_window_pattern": 2, "mm_tokens_per_image": 4,
+    }  # fmt: skip
+    config = {
+        "model_type": "gemma3", "text_config": text, "vision_config": {**_SIGLIP, "model_type": "siglip_vision_model"},
+        "image_token_index": 259, "mm_tokens_per_image": 4, "vocab_size": VOCABULARY,
+    }  # fmt: skip
+    images = {"image_processor_type": "Gemma3ImageProcessor", "size": {"height": 16, "width": 16}, "resample": 2}
+    files = {"preprocessor_config.json": images, "processor_config.json": {"image_seq_length": 4}}
+    named = {"boi_token": "<start_of_image>", "eoi_token": "<end_of_image>", "image_token": "<image_soft_token>"}
+    return Recipe(config, tuple(named.values()), "<start_of_image>", files, {"extra_special_tokens": named})
+
+
+def _mistral3() -> Recipe:
+    text = {**_SIZES, "model_type": "mistral", "head_dim": 8, "rope_theta": 1000.0, "tie_word_embeddings": False}
+    config = {
+        "model_type": "mistral3", "text_config": text, "image_token_index": 259, "spatial_merge_size": 2,
+        "vision_config": {**_SIGLIP, "model_type": "pixtral", "head_dim": 16, "image_size": 48},
+    }  # fmt: skip
+    images = {"image_processor_type": "PixtralImageProcessor", "size": {"longest_edge": 48}, "patch_size": 4}
+    return Recipe(config, ("[IMG_BREAK]", "[IMG_END]", "[IMG]"), "[IMG]", {"preprocessor_config.json": images})
+
+
+def _muse() -> Recipe:
+    text = {**_SIZES, "model_type": "muse_glimmer_text", "head_dim": 8, "sliding_window": 6}
+    config = {
+        "model_type": "muse_glimmer", "text_config": text, "image_token_id": 259, "video_token_id": 260,
+        "vision_config": {**_SIGLIP, "pos_emb_height": 4, "pos_emb_width": 4}, "out_hidden_size": 128,
+        "projector_hidden_size": 32,
+    }  # fmt: skip
+    files = {"processor_config.json": {"image_processor": {"patch_size": 4, "max_image_tokens": 48}}}
+    return Recipe(config, ("<|image_start|>", "<|image_end|>", "<|patch|>", "<|video|>"), "<|patch|>", files)
+
+
+def _of_vlm(model_type: str, **text: Any) -> dict[str, Any]:
+    """The config of `vlm_models`, with this vocabulary."""
+    config = copy.deepcopy(vlm_models.CONFIGS[model_type])
+    config["text_config"] |= {"vocab_size": VOCABULARY, "eos_token_id": 256, **text}
+    return config | {"model_type": model_type, "image_token_id": 259}
+
+
+def _qwen4(model_type: str) -> Recipe:
+    rope = {**_QWEN_TEXT["rope_parameters"], "mrope_section": [2, 1, 1]}
+    config = _of_vlm(model_type, rope_parameters=rope, indexer_kv_heads=1)
+    recipe = _qwen(model_type, config["text_config"])
+    return replace(recipe, config=config | recipe.config)
+
+
+def _glm5() -> Recipe:
+    config = _of_vlm("glm5_next") | {"video_token_id": 260, "video_start_token_id": 261, "video_end_token_id": 262}
+    config["vision_config"]["depth"] = 2
+    images = {"patch_size": 4, "min_image_tokens": 4, "max_image_tokens": 48}
+    tokens = "<|begin_of_image|>", "<|end_of_image|>", "<|image|>", "<|video|>", "<|begin_of_video|>", "<|end_of_video|>"
+    placeholder = "<|begin_of_image|><|image|><|end_of_image|>"
+    return Recipe(config, tokens, placeholder, {"processor_config.json": {"image_processor": images}})
+
+
+def _inkling(model_type: str) -> Recipe:
+    """Its template writes more than the processor expands."""
+    config = _of_vlm(model_type, unpadded_vocab_size=VOCABULARY)
+    config["vision_config"] |= {"text_hidden_size": 32, "num_hidden_layers": 2}
+    files = {"processor_config.json": {"image_processor": {"size": {"height": 8, "width": 8}}}}
+    tokens = "<|content_image|>", "<|end_message|>", "<|unused_200054|>"
+    return Recipe(config, tokens, "<|content_image|><|unused_200054|><|end_message|>", files)
+
+
+def _deepseek() -> Recipe:
+    config = _of_vlm("deepseek_v41")
+    config["vision_config"] |= {"num_hidden_layers": 2, "min_pixels": 24 * 24, "max_image_tokens": 48}
+    return Recipe(config, ("<a>", "<b>", "<｜deepseek_image｜>"), "<｜deepseek_image｜>", {})
+
+
+_QWEN3_TEXT: dict[str, Any] = {
+    **_SIZES, "head_dim": 16, "rope_theta": 100.0, "tie_word_embeddings": False,
+    "rope_scaling": {"rope_type": "default", "mrope_section": [3, 3, 2], "mrope_interleaved": True},
+}  # fmt: skip
+_QWEN3_EXPERTS: dict[str, Any] = {**_QWEN_EXPERTS, "decoder_sparse_step": 1, "mlp_only_layers": [], "norm_topk_prob": True}
+
 RECIPES: dict[str, Recipe] = {
     "idefics3": _idefics("idefics3"),
     "smolvlm": _idefics("smolvlm"),
@@ -150,6 +239,18 @@ RECIPES: dict[str, Recipe] = {
     ),
     # As Gemma 4 E2B: per-layer embeddings, shared keys and values, causal attention.
     "gemma4-e": _gemma4({"hidden_size_per_layer_input": 8, "num_kv_shared_layers": 2}, use_clipped_linears=True),
+    "gemma3": _gemma3(),
+    "qwen3_vl": _qwen("qwen3_vl", _QWEN3_TEXT, deepstack_visual_indexes=[0, 1]),
+    "qwen3_vl_moe": _qwen("qwen3_vl_moe", _QWEN3_TEXT | _QWEN3_EXPERTS, deepstack_visual_indexes=[0]),
+    "qwen2_5_vl": _qwen2_5(),
+    "mistral3": _mistral3(),
+    "muse_glimmer": _muse(),
+    # --- their language models come from mlx-vlm, too
+    **{name: _qwen4(name) for name in ("qwen4", "qwen4_exp", "qwen4_moe")},
+    "glm5_next": _glm5(),
+    "inkling2": _inkling("inkling2"),
+    "inkling2_loop": _inkling("inkling2_loop"),
+    "deepseek_v41": _deepseek(),
 }  # fmt: skip
 """By name, which begins with the model type."""
 
@@ -158,7 +259,7 @@ def write_model(directory: Path, name: str, dtype: mx.Dtype = mx.float32, bits: 
     """Write a model as mlx-vlm's converter does. Returns `directory`."""
     recipe = RECIPES[name]
     config = copy.deepcopy(recipe.config) | {"eos_token_id": 256}
-    config["text_config"].update(text_settings)
+    config.get("text_config", config).update(text_settings)
     mx.random.seed(0)
     model = build_model(config)
     model.update(_noisy(model.parameters()))
@@ -172,6 +273,8 @@ def write_model(directory: Path, name: str, dtype: mx.Dtype = mx.float32, bits: 
     _tokenizer(recipe).save(str(directory / "tokenizer.json"))
     tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": END, "pad_token": END}
     files = {"config.json": config, "tokenizer_config.json": tokenizer_config | recipe.tokenizer_config, **recipe.files}
+    if name == "deepseek_v41":
+        files["engram_token_map.json"] = [token % 50 for token in range(VOCABULARY)]
     for file, content in files.items():
         (directory / file).write_text(json.dumps(content), encoding="utf-8")
     (directory / "chat_template.jinja").write_text(_template(recipe), encoding="utf-8")

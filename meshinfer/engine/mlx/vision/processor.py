@@ -7,15 +7,23 @@ import io
 import itertools
 import warnings
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import mlx.core as mx
+import numpy as np
 import PIL.Image
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.mlx.headers import directory_with
 from meshinfer.engine.mlx.vlm.loading import import_for
+from meshinfer.models.formats.config import write_json
+from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.vision import VISION_FAMILIES, is_bidirectional
+from meshinfer.text.chat_template import ChatTemplate
+from meshinfer.text.files import read_object, template_sources
+from meshinfer.text.images import ImageTemplate
 from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS, Image, ImageLayout, ImageRun
 
 Inputs = dict[str, Any]
@@ -45,6 +53,8 @@ class ImageProcessor:
             import_for(config)
             processor_class = getattr(importlib.import_module(f"mlx_vlm.models.{module}"), name)
             with directory_with(directory, ()) as chosen, warnings.catch_warnings(action="ignore"):
+                # With a model type, transformers would check the config by its own rules, and may refuse a conversion.
+                write_json(chosen / CONFIG, {key: value for key, value in config.items() if key != "model_type"})
                 for template in chosen.glob("chat_template.*"):
                     template.unlink()  # mlx-vlm would read it in the system's encoding
                 # Not by AutoProcessor, which mlx-vlm lets run a repository's code.
@@ -53,7 +63,8 @@ class ImageProcessor:
                 config.get("image_token_index") or config.get("image_token_id") or self._processor.image_token_id
             )
             """The placeholder at the positions that take features."""
-        except LIBRARY_ERRORS as error:
+            self._image_text = _image_text(directory, self._processor.tokenizer, self._family.placeholder)
+        except Exception as error:  # tokenizers raises plain exceptions
             raise CorruptModel(
                 f"the image processor in {directory} cannot be built ({reason_of(error)})",
                 do="pull the model again, or take another conversion of it",
@@ -99,13 +110,25 @@ class ImageProcessor:
 
     def _process(self, picture: PIL.Image.Image) -> Inputs:
         try:
-            inputs = self._processor(text=[self._family.placeholder], images=[picture], add_special_tokens=False)
+            inputs = self._processor(text=[self._image_text], images=[picture], add_special_tokens=False)
         except LIBRARY_ERRORS as error:
             raise BadInput(
                 f"the model takes no image of {picture.width}×{picture.height} pixels ({reason_of(error)})",
                 do="send it in another size",
             ) from error
-        return {name: value for name, value in inputs.items() if name != "attention_mask"}
+        return {
+            name: mx.array(value) if name == "input_ids" or isinstance(value, np.ndarray) else value
+            for name, value in inputs.items()
+            if name != "attention_mask"
+        }
+
+
+def _image_text(directory: Path, tokenizer: Any, placeholder: str) -> str:
+    """What the origin takes out of a prompt for each image (`text.images`). A template that knows no images writes nothing."""
+    source = template_sources(directory, read_object(directory / "tokenizer_config.json")).chat
+    names = {name: token for name, token in tokenizer.special_tokens_map.items() if isinstance(token, str)}
+    written = ImageTemplate(ChatTemplate(source, names, datetime.now), "").image_text if source else ""
+    return written if placeholder in written else placeholder
 
 
 def reason_of(error: Exception) -> str:

@@ -43,8 +43,9 @@ class Tower:
         # Files first: macOS kills a command buffer that waits about 5 s, as for a slow disk.
         self._unread = deque(weights.values())
         weights = utils.sanitize_weights(model, weights)
-        weights = utils.sanitize_weights(package.VisionModel, weights, model.config.vision_config)
-        width: int = model.config.text_config.hidden_size
+        if hasattr(package, "VisionModel"):
+            weights = utils.sanitize_weights(package.VisionModel, weights, model.config.vision_config)
+        width: int = getattr(model.config, "text_config", model.config).hidden_size
         del model["language_model"]
         model.language_model = text = _NoLanguageModel(width)
         utils.load_model_weights(model, config, weights, directory, lazy=True)
@@ -109,6 +110,7 @@ class _NoLanguageModel:
 
     embed_scale = 1
     hidden_size_per_layer_input = 0
+    layers = ()
 
     def __init__(self, width: int) -> None:
         self.model, self.dtype, self._width = self, mx.float32, width
@@ -173,7 +175,7 @@ def _attention_in_parts() -> Generator[None]:
 
     def in_parts(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
         batch, heads, length, _ = queries.shape
-        step = max(1, SCORES_AT_ONCE // (batch * heads * keys.shape[2]))
+        step = max(1, SCORES_AT_ONCE // max(1, batch * heads * keys.shape[2]))
         if length <= step or isinstance(mask, str):
             return attend(queries, keys, values, mask=mask, **options)
         _noted.append([queries, keys, values])
