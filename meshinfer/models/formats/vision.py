@@ -141,7 +141,12 @@ def _deepseek_cut(config: Settings, _settings: Settings, width: int, height: int
     return _grid(width, height, side, merge, _number(config, "vision_config.max_image_tokens", 1024))
 
 
-_QWEN3 = VisionFamily("qwen3_vl.processing_qwen3_vl.Qwen3VLProcessor", "<|vision_start|><|image_pad|><|vision_end|>", _qwen_cut, has_mrope=True)
+_QWEN3 = VisionFamily(
+    "qwen3_vl.processing_qwen3_vl.Qwen3VLProcessor",
+    "<|vision_start|><|image_pad|><|vision_end|>",
+    _qwen_cut,
+    has_mrope=True,
+)
 _INKLING = VisionFamily("inkling2.processing_inkling2.Inkling2Processor", "<|unused_200054|>", _inkling_cut)
 
 VISION_FAMILIES: dict[str, VisionFamily] = {
@@ -216,6 +221,7 @@ def vision_card(directory: Path, layer_count: int, hidden_size: int, vocab_size:
         spans=spans_of(directory, {(file, each.name) for file in files for each in files[file]}, MAX_MTP_SPANS),
         extra=VLM,
         first_layers=layer_count if feeds_all else 1 + len(deepstack),
+        longest_run=largest.tokens if is_bidirectional(config) else 0,
     )
 
 

@@ -202,7 +202,14 @@ def _glm5() -> Recipe:
     config = _of_vlm("glm5_next") | {"video_token_id": 260, "video_start_token_id": 261, "video_end_token_id": 262}
     config["vision_config"]["depth"] = 2
     images = {"patch_size": 4, "min_image_tokens": 4, "max_image_tokens": 48}
-    tokens = "<|begin_of_image|>", "<|end_of_image|>", "<|image|>", "<|video|>", "<|begin_of_video|>", "<|end_of_video|>"
+    tokens = (
+        "<|begin_of_image|>",
+        "<|end_of_image|>",
+        "<|image|>",
+        "<|video|>",
+        "<|begin_of_video|>",
+        "<|end_of_video|>",
+    )
     placeholder = "<|begin_of_image|><|image|><|end_of_image|>"
     return Recipe(config, tokens, placeholder, {"processor_config.json": {"image_processor": images}})
 
@@ -226,7 +233,12 @@ _QWEN3_TEXT: dict[str, Any] = {
     **_SIZES, "head_dim": 16, "rope_theta": 100.0, "tie_word_embeddings": False,
     "rope_scaling": {"rope_type": "default", "mrope_section": [3, 3, 2], "mrope_interleaved": True},
 }  # fmt: skip
-_QWEN3_EXPERTS: dict[str, Any] = {**_QWEN_EXPERTS, "decoder_sparse_step": 1, "mlp_only_layers": [], "norm_topk_prob": True}
+_QWEN3_EXPERTS: dict[str, Any] = {
+    **_QWEN_EXPERTS,
+    "decoder_sparse_step": 1,
+    "mlp_only_layers": [],
+    "norm_topk_prob": True,
+}
 
 RECIPES: dict[str, Recipe] = {
     "idefics3": _idefics("idefics3"),

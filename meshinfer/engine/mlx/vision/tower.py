@@ -8,6 +8,7 @@ after the other. So other work can run in between, and only one layer's temporar
 from __future__ import annotations
 
 import functools
+import importlib
 from collections import deque
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
@@ -58,6 +59,8 @@ class Tower:
         if not platform.computes_float32:
             floats = (array for _, array in flat if mx.issubdtype(array.dtype, mx.floating))
             text.dtype = max(floats, key=lambda array: array.size).dtype
+        for block in model.vision.blocks if config["model_type"] == "deepseek_v41" else ():
+            block.attn.__class__ = _DeepseekAttention
         for module in model.modules():
             for layers in (child for child in module.values() if isinstance(child, list)):
                 for layer in (each for each in layers if isinstance(each, nn.Module)):
@@ -125,6 +128,20 @@ class _NoLanguageModel:
 
     def get_rope_index(self, *_arguments: Any, **_options: Any) -> tuple[None, None]:
         return None, None
+
+
+class _DeepseekAttention(nn.Module):
+    """mlx-vlm's computes all scores at once, which take 5 GB for the largest images."""
+
+    def __call__(self, hidden: mx.array, cos: mx.array, sin: mx.array) -> mx.array:
+        apply_rotary = importlib.import_module("mlx_vlm.models.deepseek_v41.vision").apply_rotary
+
+        own: Any = self
+        queries, keys, values = own.wqkv(hidden).reshape(len(hidden), 3, own.n_heads, -1).swapaxes(0, 1)
+        rotated = apply_rotary(queries, cos, sin), apply_rotary(keys, cos, sin), values
+        queries, keys, values = (each.swapaxes(0, 1)[None] for each in rotated)
+        attended = mx.fast.scaled_dot_product_attention(queries, keys, values, scale=own.scale)
+        return own.wo(attended[0].swapaxes(0, 1).reshape(len(hidden), -1))
 
 
 def _tiles(inputs: Inputs, token_id: int) -> list[Inputs]:
