@@ -76,14 +76,12 @@ class StepImages:
         """None if the step runs like one of text. `rows` are those of `StepControl`.
 
         Raises:
-            ProtocolError: the step ends within a bidirectional run, or `features` lacks one of its images.
+            ProtocolError: `features` lacks one of its images.
         """
         if not any(images):
             return None
         parts = [(row, part) for row, (_, *span) in enumerate(rows) for part in run_parts(images[row], *span)]
         for _, part in parts:
-            if part.run.is_bidirectional and part.skipped + part.count < part.run.tokens:
-                raise ProtocolError(f"a step ends in the image at {part.position}", expected="all of its tokens")
             if features is not None and len(features.get(part.digest, ())) < part.feature_row + part.count:
                 raise ProtocolError(f"the image at {part.position} has no features", expected="an encoded image")
         own = [features[part.digest][part.feature_row :][: part.count] for _, part in parts] if features else []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,8 +10,13 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models.base import create_causal_mask
 
-from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, place_image
+from meshinfer.engine.mlx.platform import prepare_process
+from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
+from meshinfer.wire.images import Image, PromptImage, place_image
 from tests.engine.mlx.vision_models import RECIPES, reference_inputs
+
+TEXT_TOKENS = 256
+"""mlx-vlm would take a later token in an answer for a part of an image."""
 
 
 @dataclass(frozen=True)
@@ -25,12 +29,13 @@ class Prompt:
 
 
 class Reference:
-    """A model in mlx-vlm alone."""
+    """A model in mlx-vlm alone. The ids and features of its prompts come from our vision encoder."""
 
     def __init__(self, directory: Path, name: str) -> None:
         from mlx_vlm.utils import load_model
 
         self.directory, self._name = directory, name
+        self.encoder = MlxVisionEncoder(directory, prepare_process())
         self.model: Any = load_model(directory)
         self.model.set_dtype(mx.float32)
         if name == "gemma4":
@@ -41,22 +46,22 @@ class Reference:
         text = "".join(piece if isinstance(piece, str) else RECIPES[self._name].placeholder for piece in pieces)
         inputs = reference_inputs(self.directory, text, pictures)
         inputs.pop("attention_mask", None)
-        ids = inputs["input_ids"][0].tolist()
-        if not pictures:
-            return Prompt(ids, (), {}, inputs)
-        hidden = self.model.get_input_embeddings(**inputs).inputs_embeds[0]
-        images, features, at = [], {}, 0
-        for index, (is_run, same) in enumerate(itertools.groupby(list(ids), lambda token: token == 259)):
-            count = len(list(same))
-            if is_run:
-                digest = bytes([index, len(ids)]) * 16
-                columns = inputs["image_grid_thw"][len(images), 2].item() // 2 if "image_grid_thw" in inputs else 0
-                layout = ImageLayout((259,) * count, (ImageRun(0, count, 259, columns, self._name == "gemma4"),))
-                ids[at : at + count], image = place_image(digest, layout, at)
-                images.append(image)
-                features[digest] = hidden[at : at + count]
-            at += count
-        return Prompt(ids, tuple(images), features, inputs)
+        ids, images, at = inputs["input_ids"][0].tolist(), [], 0
+        for picture in pictures:
+            layout = self.encoder.layout(picture.width, picture.height)
+            count = len(layout.token_ids)
+            at = next(at for at in range(at, len(ids)) if tuple(ids[at : at + count]) == layout.token_ids)
+            ids[at : at + count], image = place_image(picture.digest, layout, at)
+            images.append(image)
+        return Prompt(ids, tuple(images), {picture.digest: self._features(picture) for picture in pictures}, inputs)
+
+    def _features(self, image: Image) -> mx.array:
+        slices = self.encoder.encode(image)
+        try:
+            while True:
+                next(slices)
+        except StopIteration as end:
+            return end.value
 
     def logits(self, prompt: Prompt, further: Sequence[int]) -> mx.array:
         """[1 + len(further), vocabulary]: after the prompt, and after each further token. All run in one step."""
@@ -71,8 +76,8 @@ class Reference:
         return outputs.logits[0, len(prompt.ids) - 1 :]
 
     def greedy(self, prompt: Prompt, answer: Sequence[int]) -> list[int]:
-        """The likeliest token in the place of each token of `answer`. They are equal if that is the greedy answer."""
-        tokens: Any = self.logits(prompt, answer[:-1]).argmax(axis=-1).tolist()
+        """The likeliest text token in the place of each token of `answer`. They are equal if that is the greedy answer."""
+        tokens: Any = self.logits(prompt, answer[:-1])[:, :TEXT_TOKENS].argmax(axis=-1).tolist()
         return tokens
 
 

@@ -210,14 +210,11 @@ def test_only_the_first_tensor_rank_needs_the_features(models: Models, name: str
     assert error_of(model, [prompt], on_all_ranks(2, work)[0]) < CLOSE
 
 
-def test_a_step_that_cannot_be_right_is_refused(models: Models):
+def test_an_image_without_features_is_refused(models: Models):
     model = models("gemma4")
     prompt = two_images(model)
     with pytest.raises(ProtocolError, match="has no features"):
         prefill(stages_of(model), 1, replace(prompt, features={}), 64)
-    prefill(stages := stages_of(model), 1, replace(prompt, ids=prompt.ids[:5]), 64)
-    with pytest.raises(ProtocolError, match="ends in the image"):
-        run(stages, StepControl((), 1, ((1, 4, 8),)), [prompt.ids[4:12]])
 
 
 @pytest.mark.slow
