@@ -51,6 +51,7 @@ from meshinfer.pipeline.agent_connection import AgentConnection
 from meshinfer.pipeline.channels import Channels
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.embedder_loop import EmbedderLoop
 from meshinfer.pipeline.grammars import GrammarProcess, were_used
 from meshinfer.pipeline.mailbox import Mailbox
 from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
@@ -70,6 +71,7 @@ from meshinfer.wire.runner_control import (
     DialChannel,
     ExpectChannel,
     FilesStored,
+    GiveWay,
     Loaded,
     Loading,
     LoadSeat,
@@ -185,6 +187,8 @@ def be_seat(connection: socket.socket) -> NoReturn:
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer
         with engine.reporting_out_of_memory():
+            if load.placement.embedder:
+                _embed(engine, load, mailbox, progress, agent, files_stored)
             _work(engine, load, mailbox, progress, agent, files_stored, messages)
     except MeshinferError as error:
         peak_bytes = error.peak_bytes if isinstance(error, OutOfMemory) else 0
@@ -239,7 +243,7 @@ class _AgentMessages:
                     self._channels.dial(message)
                 case Rebind():
                     self._channels.rebind(message)
-                case OriginGone() | ClearCache():
+                case OriginGone() | ClearCache() | GiveWay():
                     self._mailbox.put(message)
                 case TakeConnection():
                     if connection := self._agent.take_connection():
@@ -284,17 +288,42 @@ def _work(
             if stepper.writer:
                 stepper.writer.flush(FLUSH_SECONDS)
             agent.end_process(0)
-        before = load.placement
-        load = load.rebound(rebind)
-        load.placement.validate()
-        after = load.placement
-        if (_seat(load), after.model_digest) != (seat, before.model_digest):
-            raise ProtocolError(
-                f"a rebinding of layers and rank {_share(seat)} to {_share(_seat(load))}",
-                expected="the same layers, rank, model and engine",
-            )
+        load = _rebound(load, rebind)
         del loop  # frees its buffers before the next epoch's are allocated
         engine.rebind(load)
+
+
+def _embed(
+    engine: Engine,
+    load: LoadSeat,
+    mailbox: Mailbox,
+    progress: RunnerCounters,
+    agent: AgentConnection,
+    files_stored: threading.Event,
+) -> NoReturn:
+    """`_work` for an embedding model or a reranker."""
+    began = time.monotonic()
+    embedder = engine.load_embedder(
+        load,
+        lambda done, total, following: agent.send(Loading(done, total, following)),
+        lambda: not files_stored.is_set(),
+    )
+    memory = embedder.read_memory()
+    agent.send(Loaded(memory.active, memory.resident, time.monotonic() - began))
+    loop = EmbedderLoop(embedder, mailbox, progress, agent.send, engine.reporting_out_of_memory)
+    while True:
+        load = _rebound(load, loop.run(load))
+
+
+def _rebound(before: LoadSeat, rebind: Rebind) -> LoadSeat:
+    after = before.rebound(rebind)
+    after.placement.validate()
+    if (_seat(after), after.placement.model_digest) != (_seat(before), before.placement.model_digest):
+        raise ProtocolError(
+            f"a rebinding of layers and rank {_share(_seat(before))} to {_share(_seat(after))}",
+            expected="the same layers, rank, model and engine",
+        )
+    return after
 
 
 def _use_disk(stepper: PipelineStage, load: LoadSeat) -> None:

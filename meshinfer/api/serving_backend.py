@@ -24,6 +24,7 @@ from meshinfer.serving.placement.losses import losses_after, losses_now
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import GenerateRequest
@@ -187,6 +188,9 @@ class ServingBackend:
         self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
     ) -> Sequence[ImageLayout]:
         return await self._serving.sessions.image_layouts(model_id, workload, sizes)
+
+    async def embed(self, request: EmbedRequest) -> bytes:
+        return await self._serving.sessions.embed(request)
 
     async def cancel(self, session_id: SessionId) -> bool:
         await trio.lowlevel.checkpoint()

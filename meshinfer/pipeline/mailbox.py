@@ -23,7 +23,7 @@ from meshinfer.pipeline.channel import Channel
 from meshinfer.pipeline.grammars import GrammarPrepared
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.messages import ChannelRole
-from meshinfer.wire.runner_control import ClearCache, OriginGone, Rebind, StopRunner
+from meshinfer.wire.runner_control import ClearCache, GiveWay, OriginGone, Rebind, StopRunner
 
 SEATS_LANE_FRAMES = 4
 """About as many steps are in flight as keep all stages at work, so few ever wait here. Prefill activations are large:
@@ -57,7 +57,7 @@ class Broken:
     """The seat was dialled and nothing came back."""
 
 
-Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | StopRunner | GrammarPrepared
+Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GiveWay | StopRunner | GrammarPrepared
 
 
 class Mailbox:
@@ -105,7 +105,7 @@ class Mailbox:
 
 def _is_for_origins_lane(mail: Mail) -> bool:
     match mail:
-        case Opened() | Rebind() | OriginGone() | ClearCache() | StopRunner():
+        case Opened() | Rebind() | OriginGone() | ClearCache() | GiveWay() | StopRunner():
             return False
         case GrammarPrepared():
             return True

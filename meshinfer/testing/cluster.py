@@ -44,6 +44,7 @@ from meshinfer.testing.network import SimNetwork, SimTransport
 from meshinfer.testing.probes import SimProbes, Truth
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.placement import ChannelKind
+from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
 from meshinfer.wire.messages import ModelFile, ModelInfo
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
@@ -280,6 +281,15 @@ class Cluster:
                     elif isinstance(event, Finished):
                         assert event.reason == "length"
         return tuple(tokens)
+
+    async def embed(
+        self, origin: SimNode, model_id: ModelId, inputs: Sequence[EmbedderInput], client: str = ""
+    ) -> bytes:
+        """The vectors of a model with an `EmbedderCard` (`testing.exact_embedder`). Raises the request's MeshinferError."""
+        self._requests += 1
+        request = EmbedRequest(SessionId(f"e{self._requests:031x}"), model_id, tuple(inputs), client)
+        with origin.clocks.worn():
+            return await origin.serving.sessions.embed(request)
 
     async def _run(self, node: SimNode, *, task_status: TaskStatus[None]) -> None:
         try:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -28,9 +28,11 @@ from meshinfer.caches.store import BlockStore
 from meshinfer.pipeline.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.disk_cache import DiskCache
+from meshinfer.pipeline.embedder_loop import EmbedderLoop
 from meshinfer.pipeline.mailbox import Broken, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.testing.clocks import shared_time, sleep_until_shared
+from meshinfer.testing.exact_embedder import ExactEmbedder
 from meshinfer.testing.exact_images import ExactEncoder
 from meshinfer.testing.fake_channel import FakeChannel, certificate_of
 from meshinfer.testing.network import SimNetwork
@@ -38,6 +40,7 @@ from meshinfer.testing.virtual_seat import TimedStage, VirtualChannel, VirtualEx
 from meshinfer.testing.virtual_thread import VirtualThread
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.transport.dialling import Unanswered
+from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.frames import Frame, FrameKind
 from meshinfer.wire.images import Image
 from meshinfer.wire.messages import ChannelOffer
@@ -56,6 +59,7 @@ from meshinfer.wire.runner_control import (
     DialChannel,
     ExpectChannel,
     FilesStored,
+    GiveWay,
     LinkSample,
     Listening,
     Loaded,
@@ -85,6 +89,7 @@ class FakeSpeed:
     """Duration of a decode step on one stage."""
     prefill_seconds_per_token: float = 0.0
     """Duration of a prompt token on one stage."""
+    embed_seconds_per_token: float = 0.0005
     slice_seconds: float = 0.2
     """Duration of a slice of the vision encoder."""
 
@@ -114,6 +119,8 @@ class FakeFabric:
         """Called after each stage's part of a step."""
         self.encoded: list[tuple[NodeId, Image]] = []
         """Each time that a vision encoder has begun with an image."""
+        self.embedded: Callable[[NodeId, Sequence[EmbedderInput]], None] = lambda _node, _inputs: None
+        """Called after each step of an embedder."""
         self.slowdowns: dict[NodeId, float] = {}
         """Factors on the duration of steps on throttled nodes."""
         self.recurrent_models: set[str] = set()
@@ -302,7 +309,7 @@ class FakeRunner:
         match message:
             case ExpectChannel(token=token):
                 self.expected.add(token)
-            case OriginGone() | ClearCache():
+            case OriginGone() | ClearCache() | GiveWay():
                 self._mailbox.put(message)
             case StopRunner():
                 self.die("stopped")
@@ -405,6 +412,11 @@ class FakeRunner:
         for tenth in range(10):
             self._say(Loading(tenth, 10, 1))
             thread.sleep(seconds / 10)
+        if load.placement.embedder:
+            self._say(Loaded(1000, 1000, seconds))
+            loop = EmbedderLoop(ExactEmbedder(self._embed), self._mailbox, self._counters, self._say)
+            while True:
+                load = load.rebound(loop.run(load))
         self._say(Loaded(1000, 1000, seconds, TimedStage.block_format))
         is_recurrent = load.placement.model_id in self._fabric.recurrent_models
         # Not `partial`: `load` changes with each epoch.
@@ -425,6 +437,12 @@ class FakeRunner:
         if index == 0:
             self._fabric.encoded.append((self.node_id, image))
         self._thread.sleep(self._fabric.speed.slice_seconds)
+
+    def _embed(self, inputs: Sequence[EmbedderInput]) -> None:
+        seconds = self._fabric.speed.embed_seconds_per_token * sum(len(each.token_ids) for each in inputs)
+        self._thread.sleep(self._fabric.slowdowns.get(self.node_id, 1.0) * seconds)
+        if self._counters.steps and not self.dead:  # not the warm-up
+            self._fabric.embedded(self.node_id, inputs)
 
     def _compute(self, load: LoadSeat, control: StepControl, prompt_tokens: int) -> None:
         """Take the time of a forward pass, and report it to the witness."""

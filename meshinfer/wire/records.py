@@ -17,6 +17,11 @@ For images, only with a first stage that has a vision encoder:
     first stage → origin             ImageWanted, if it lacks an image's features
     origin → first stage             ImageFile
 
+An embedder takes batches instead of sessions:
+
+    origin → runner                  EmbedBatch, CancelSession
+    runner → origin                  Embedded, or SessionFailed
+
 A record is a msgpack map in a frame of kind RECORD (`wire.frames`). Activations use other kinds of frames.
 """
 
@@ -29,6 +34,7 @@ from meshinfer.base.bounds import at_least, between, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
 from meshinfer.wire.codec import Registry
+from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.images import Image, ImageDigest, ImageLayout, PromptImages, Side
 
 TokenId = Annotated[int, between(0, 2**31 - 1)]
@@ -243,12 +249,42 @@ class SessionFailed:
     what: Annotated[str, sized(0, 2048)]
 
 
-OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile
-SessionRecord = Prefilled | Token | SessionFailed | Layout
+MAX_BATCH_INPUTS = 1024
+MAX_VECTOR_BYTES = 2**20
+"""Of one batch. Raising it delays the replies behind it: 0.2 s at 40 Mbit/s."""
+MAX_OPEN_BATCHES = 256
+"""Of one origin at one runner."""
+
+
+@dataclass(frozen=True, slots=True)
+class EmbedBatch:
+    """Origin → embedder: compute these inputs of one request."""
+
+    session_id: WireSessionId
+    """Names the batch, among those of this channel."""
+    inputs: Annotated[tuple[EmbedderInput, ...], sized(1, MAX_BATCH_INPUTS)]
+    client: Annotated[str, sized(0, 64)] = ""
+    """See `OpenSession`."""
+    is_bulk: bool = False
+    """It is part of a large request. Short ones pass it."""
+    gives_way: bool = True
+    """It may be held back while a chat runs on the runner's node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Embedded:
+    """Embedder → origin: the result of a batch, as `engine.interface.Embedder.embed` returns it."""
+
+    session_id: WireSessionId
+    vectors: Annotated[bytes, sized(0, MAX_VECTOR_BYTES)]
+
+
+OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile | EmbedBatch
+SessionRecord = Prefilled | Token | SessionFailed | Layout | Embedded
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
-ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile)
-RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted)
+ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile, EmbedBatch)
+RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted, Embedded)
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

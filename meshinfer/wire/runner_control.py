@@ -122,6 +122,13 @@ class ClearCache:
 
 
 @dataclass(frozen=True, slots=True)
+class GiveWay:
+    """For an embedder: whether a language model on this node has sessions."""
+
+    is_on: bool
+
+
+@dataclass(frozen=True, slots=True)
 class FilesStored:
     """All files of the seat are on this node. Until then, some of its tensors may still arrive."""
 
@@ -147,6 +154,7 @@ AgentMessage = (
     | StopRunner
     | TakeConnection
     | ClearCache
+    | GiveWay
 )
 
 # --- runner → agent -----------------------------------------------------------------------------
@@ -206,7 +214,7 @@ class Heartbeat:
     step_seconds: Annotated[float, finite(0)]
     """Smoothed duration of a decode step on this stage alone."""
     tokens: Annotated[int, at_least(0)]
-    """Tokens sampled since the start, on the last stage."""
+    """Tokens sampled since the start, on the last stage. For an embedder, those of its inputs."""
     busy_tokens: Annotated[int, at_least(0)] = 0
     """Prompt tokens of the current step, over all its sessions; 0 during a decode step or when idle."""
     recomputed_tokens: Annotated[int, at_least(0)] = 0
@@ -293,6 +301,7 @@ AGENT_MESSAGES = Registry(
     TakeConnection,
     PrepareEngine,
     ClearCache,
+    GiveWay,
 )
 RUNNER_MESSAGES = Registry(
     Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken

@@ -2,6 +2,7 @@
 
     requests queue, and the model fits again on other nodes    another instance is placed, but not on far slower nodes
     that instance has been idle for a minute                   it is freed
+    an extra instance of an embedder has been, too              it is freed, by its own node
     a model has been idle for the `--keep-alive` of a node     it is unloaded, unless a node pins it
     … or for as long as the latest request that said so
     a pull has replaced the weights of an idle instance        it is freed
@@ -136,12 +137,16 @@ class Demand:
             is_own = instance.placement.seats[0].node_id == self._this_node.node_id
             if instance.state == "ready" and (is_own or instance.instance_id in self._added):
                 sessions = self._own_sessions(instance) if is_own else instance.sessions
+                if instance.placement.embedder and is_own:  # most queries begin and end between two polls
+                    sessions = int((self._planner.idle_seconds(instance.instance_id) or 0.0) < LOOK_SECONDS)
                 use = before.get(instance.instance_id, Use())
                 self._uses[instance.instance_id] = use.seen(sessions, instance.placement.concurrency, now)
 
     def _is_unneeded(self, instance: Instance, use: Use, instances: Sequence[Instance], now: float) -> bool:
         model_id = instance.placement.model_id
         if use.is_idle_for(0, now) and self._this_node.is_outdated(instance):
+            return True
+        if use.is_idle_for(SPARE_SECONDS, now) and self._planner.is_extra(instance):
             return True
         if instance.instance_id in self._added and use.is_idle_for(SPARE_SECONDS, now):
             others = (each for each in instances if each.instance_id != instance.instance_id)

@@ -12,7 +12,9 @@ If the model only fits in the memory of busy instances, the request waits, and i
 (`NodeCard.awaited`). All nodes then hold new requests for these models back. Otherwise a model that is never idle would
 starve the others.
 
-A pinned model is never evicted, but its KV cache pool shrinks on the same seats.
+A pinned model is never evicted, but its KV cache pool shrinks on the same seats. For an embedder, any model's pool shrinks first.
+
+Extra instances of an embedder count as free memory, even if they are busy or pinned: the others take over their work.
 
 If nothing fits even without the other models, all is tried again with the KV cache in 8 bits, unless a user chose its format.
 Last, experts stay on the disk if a user has allowed it.
@@ -52,6 +54,8 @@ EVICT_SECONDS = 10.0
 EVICTION_ROUNDS = 3
 """Attempts to place a model while others take or free memory. After the last, the request waits for the other models."""
 POLL_SECONDS = 0.05
+EXTRA_IDLE_SECONDS = 1e9
+"""The idle time that an extra instance of an embedder reports, so that it is evicted first."""
 
 
 class MemoryInUse(NoRoom):
@@ -166,6 +170,7 @@ class Eviction:
         if not evicts:
             return await self._first_that_fits(asks)
         model_id = asks[0].model_id
+        await self._evict_extras(asks[:sparing])
         for rounds_left in reversed(range(EVICTION_ROUNDS)):
             before = self._holders(model_id)
             try:
@@ -181,6 +186,8 @@ class Eviction:
                 for instance in oversized:
                     await self._shrink(instance)
                 continue
+            if found and rounds_left and await self._shrinks_for_embedder(model_id, found[1]):
+                continue
             if found:
                 await self._evict(found[1], model_id)
                 with suppress(NoRoom):
@@ -195,6 +202,25 @@ class Eviction:
         rivals = self._evictable(model_id)
         raise MemoryInUse(model_id, rivals, rivals)
 
+    async def _evict_extras(self, asks: Sequence[Place]) -> None:
+        """Evict the extra instances of embedders whose memory the best placement needs."""
+        extras = [each for each in self._others(asks[0].model_id) if self._planner.is_extra(each)]
+        for ask in asks if extras and asks[0].placement is None else ():
+            preview = await self._planner.preview(
+                ask.model_id, ask.workload, ask.constraints, replaces=ask.replaces, evicted=extras
+            )
+            if preview.plans:
+                cards = self._this_node.mesh.topology().by_id
+                short = {
+                    seat.node_id
+                    for seat in preview.plans[0].memory
+                    for pool, need in seat.needs.items()
+                    if seat.node_id in cards and need > cards[seat.node_id].free_bytes(pool)
+                }
+                with suppress(MemoryInUse):  # it is the last one by now
+                    await self._evict([each for each in extras if each.placement.node_ids[0] in short], ask.model_id)
+                return
+
     async def _first_that_fits(self, asks: Sequence[Place]) -> Placed:
         for ask in asks[:-1]:
             with suppress(NoRoom):
@@ -202,9 +228,13 @@ class Eviction:
         return await self._place(asks[-1])
 
     def _evictable(self, model_id: ModelId) -> list[Instance]:
-        """Instances that may be evicted for a model: outdated ones, and those of models that no node pins."""
+        """Instances that may be evicted for a model: outdated ones, and extra ones, and those of models that no node pins."""
         pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
-        return [each for each in self._others(model_id) if each.placement.model_id not in pinned or is_outdated(each)]
+        return [
+            each
+            for each in self._others(model_id)
+            if each.placement.model_id not in pinned or is_outdated(each) or self._planner.is_extra(each)
+        ]
 
     def _holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
         """The instances of other models that hold memory, with their epochs."""
@@ -346,11 +376,21 @@ class Eviction:
             log.info("%s cannot be evicted now: %s", instance.placement.model_id, error)
             return None
 
-    # --- pools of pinned models -----------------------------------------------------------------
+    # --- smaller pools --------------------------------------------------------------------------
+
+    async def _shrinks_for_embedder(self, model_id: ModelId, victims: Sequence[Instance]) -> bool:
+        """Shrink their pools if the model is an embedder, and return whether any shrank. RAG needs both models in turn."""
+        if not (await self._this_node.model_cards.get(model_id)).card.embedder:
+            return False
+        before = self._holders(model_id)
+        for instance in self._oversized(victims):
+            await self._shrink(instance)
+        return self._holders(model_id) != before
 
     def _oversized(self, instances: Sequence[Instance]) -> list[Instance]:
         """The instances whose pool is larger than one usual context needs."""
-        return [each for each in instances if self._smallest(each.placement) != each.placement]
+        with_pools = (each for each in instances if not each.placement.embedder)
+        return [each for each in with_pools if self._smallest(each.placement) != each.placement]
 
     async def _shrink(self, instance: Instance) -> None:
         """Reduce an idle instance's pool to one usual context, on the same seats. Its next long conversation grows it again."""
@@ -403,7 +443,10 @@ class Eviction:
         """For how long the instance has been idle. For EVICT, it is deleted if it is idle."""
 
         def idle_seconds() -> float | None:
-            return self._planner.idle_seconds(ref.instance_id)
+            seconds, own = self._planner.idle_seconds(ref.instance_id), self._this_node.instance(ref.instance_id)
+            if own is None or not self._planner.stand_ins(own):
+                return seconds
+            return EXTRA_IDLE_SECONDS if self._planner.is_extra(own) else seconds or 0.0
 
         with trio.move_on_after(SETTLE_SECONDS):
             await wait_until(lambda: idle_seconds() is not None, POLL_SECONDS)

@@ -78,7 +78,7 @@ class PlannerClient:
         self._this_node = this_node
         self._local_planner = planner
         self.choice = InstanceChoice(this_node, planner.is_deleted)
-        self.is_deleted = planner.is_deleted
+        self.is_deleted, self.is_extra, self.idle_seconds = planner.is_deleted, planner.is_extra, planner.idle_seconds
         self.repairs = Repairs(this_node, planner)
         self.hand_overs = HandOvers(this_node, planner)
         self.eviction = Eviction(this_node, planner, self.place)

@@ -57,6 +57,8 @@ class PoolGrowth:
         is its own limit. A request then gets the refusal that names the cause, and no client shortens its conversation in vain.
         """
         card = (await self._this_node.model_cards.get(model_id)).card
+        if card.embedder:
+            return context_limit(card)
         own = [each.placement for each in self._this_node.instances_of(model_id) if each.state != "broken"]
         fixed_on = {node for each in own if each.is_fixed for node in each.node_ids}
         chosen = own[0].kv_cache if own else self._this_node.settings.kv_cache

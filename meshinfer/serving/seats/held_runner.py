@@ -74,3 +74,5 @@ class HeldRunner:
     """Memory of its arrays when it had loaded its layers; 0 until then."""
     block_format: str = ""
     """The format of its blocks of KV cache, once it has loaded its layers. Empty if it has none."""
+    gives_way: bool = False
+    """What an embedder was last sent in `GiveWay`."""

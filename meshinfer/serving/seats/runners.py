@@ -46,9 +46,11 @@ from meshinfer.topology.devices import RAM_POOL
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
+    AgentMessage,
     ChannelLost,
     ClearCache,
     FilesStored,
+    GiveWay,
     Heartbeat,
     Linked,
     LinkSample,
@@ -69,6 +71,8 @@ LISTEN_SECONDS = 5.0
 """From `LoadSeat` until the runner must report its port. A spare takes 0.15 s, with four others on two cores."""
 PROCESS_SECONDS = 20.0
 """The same for a new process, from its start. It takes 1.3 s there, but Python itself may come from a cold disk."""
+CHAT_LINGER_SECONDS = 1.0
+"""Embedders give way for this long after a session. The next turn of a tool-calling client follows at once."""
 SHARE_AFTER_OUT_OF_MEMORY = 0.8
 """After a failed allocation, the runner's peak counts with this share, except for weights that were loaded completely. On
 Metal, the peak includes the step that failed. Raising it risks further failures."""
@@ -114,6 +118,8 @@ class SeatRunners:
         """Seats whose files are being fetched or whose process is being started."""
         self._spare = SpareRunner(this_node.start_runner, self._may_start_spare, self._may_keep_spare)
         self._nursery: trio.Nursery | None = None
+        self._chat_at = -math.inf
+        """When a language model on this node last had work."""
         self.channels = SeatChannels(this_node, self._find)
         self.probe_gate = ProbeGate()
         """Keeps speed probes and starting runners apart."""
@@ -276,8 +282,7 @@ class SeatRunners:
 
     async def _tell_stored(self, files: _Files, runner: Runner) -> None:
         await files.stored.wait()
-        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            await runner.send(FilesStored())
+        await _tell(runner, FilesStored())
 
     async def _draft_path(self, key: SeatKey, placement: Placement, card: ModelCard) -> Path | None:
         """The directory of the draft model or separate head; None if this seat has none, or its files are unavailable."""
@@ -342,6 +347,8 @@ class SeatRunners:
     def _in_flight(self, held: HeldRunner) -> StepsInFlight | None:
         """The planner's numbers of steps; None if this is not the first stage, or a node is unknown here."""
         placement, topology = held.placement, self._this_node.mesh.topology()
+        if placement.embedder:
+            return None
         if held.key.seat_index or held.card is None or not topology.by_id.keys() >= set(placement.node_ids):
             return None
         workload = Workload(placement.context_tokens, placement.concurrency)
@@ -366,6 +373,8 @@ class SeatRunners:
     async def _heard(self, held: HeldRunner, message: RunnerMessage) -> None:
         if isinstance(message, Heartbeat):
             held.heartbeat = message
+            if not held.placement.embedder and (message.sessions or message.waiting or message.busy_seconds):
+                self._chat_at = trio.current_time()
         if isinstance(message, Listening):
             self._this_node.shared_port.open(message.certificate_der, held.runner.take_over)
         if isinstance(message, LinkSample):
@@ -454,23 +463,22 @@ class SeatRunners:
                     for certificate_der in held.origins.vanished(reached, now):
                         # Not awaited: the socket of a frozen runner may be full, and this loop must detect that.
                         notifying.start_soon(self._end_sessions_of, held, certificate_der)
+                    has_chat = now < self._chat_at + CHAT_LINGER_SECONDS
+                    if held.placement.embedder and not held.loads and held.gives_way != has_chat:
+                        held.gives_way = has_chat
+                        notifying.start_soon(_tell, held.runner, GiveWay(has_chat))
 
     async def _end_sessions_of(self, held: HeldRunner, certificate_der: bytes) -> None:
         log.info("seat %s: ending the sessions of an origin that has vanished", held.key)
-        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            await held.runner.send(OriginGone(certificate_der))
+        await _tell(held.runner, OriginGone(certificate_der))
 
     def clear_caches(self, model_id: str) -> None:
         """Have the runners of a model, or of `ALL_MODELS`, empty their prefix caches in memory."""
-
-        async def tell(runner: Runner) -> None:
-            with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                await runner.send(ClearCache())
-
         for held in self._held.values():
             # A runner that has not got its seat yet has no cache, and must get the seat first.
             if self._nursery and not held.loads and model_id in {ALL_MODELS, held.placement.model_id}:
-                self._nursery.start_soon(tell, held.runner)  # not awaited: the socket of a frozen runner may be full
+                # Not awaited: the socket of a frozen runner may be full.
+                self._nursery.start_soon(_tell, held.runner, ClearCache())
 
     # --- the spare runner -----------------------------------------------------------------------
 
@@ -513,3 +521,9 @@ class SeatRunners:
         if key in self._starting:
             await self._starting[key].done.wait()
         return self._held.get(key) if key in self._ledger.running() else None
+
+
+async def _tell(runner: Runner, message: AgentMessage) -> None:
+    """Send a message to a runner that may have ended."""
+    with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+        await runner.send(message)

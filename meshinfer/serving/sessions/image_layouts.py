@@ -60,7 +60,7 @@ class LayoutQuery(Answering):
         for size in self.sizes:
             if size not in self.found:
                 try:
-                    await self._relay(channels.ask_layout(AskLayout(session_id, *size)), channels)
+                    await self._relay(channels.ask(AskLayout(session_id, *size)), channels)
                 finally:
                     channels.end(session_id, cancel=False)
                 assert self._reply is not None

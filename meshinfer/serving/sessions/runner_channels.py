@@ -40,6 +40,7 @@ from meshinfer.wire.messages import OpenChannel
 from meshinfer.wire.records import (
     AskLayout,
     CancelSession,
+    EmbedBatch,
     GrammarReady,
     ImageFile,
     ImageWanted,
@@ -88,7 +89,7 @@ class InstanceChannels:
         self._channels = (self._first,) if first is last else (self._first, self._last)
         self._queues: dict[SessionId, trio.MemorySendChannel[ReceivedRecord]] = {}
         """Exactly the sessions that are open on these channels."""
-        self._to_open: dict[SessionId, OpenSession | AskLayout] = {}
+        self._to_open: dict[SessionId, OpenSession | AskLayout | EmbedBatch] = {}
         """Sessions not yet sent to the first stage, in order."""
         self._grammars: dict[SessionId, UseGrammar] = {}
         """Grammars not yet sent to the last stage."""
@@ -134,8 +135,8 @@ class InstanceChannels:
         self._has_records.set()
         return receive
 
-    def ask_layout(self, ask: AskLayout) -> trio.MemoryReceiveChannel[ReceivedRecord]:
-        """As `open`. The caller must `end` it too."""
+    def ask(self, ask: AskLayout | EmbedBatch) -> trio.MemoryReceiveChannel[ReceivedRecord]:
+        """As `open`, for a record with one reply. The caller must `end` it too."""
         receive = self._listen(ask.session_id, 1)
         self._to_open[ask.session_id] = ask
         self._has_records.set()

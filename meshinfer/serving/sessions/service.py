@@ -8,8 +8,8 @@ from __future__ import annotations
 import logging
 import math
 import uuid
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -20,6 +20,7 @@ from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
+from meshinfer.serving.embeddings.service import Embeddings
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
@@ -27,6 +28,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.image_layouts import LayoutCache, LayoutQuery, Size
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import GenerateRequest, GenerationFailed
@@ -43,6 +45,9 @@ CANCEL_SECONDS = 2.0
 """How long a response waits for its request's task to end: the task may have to close a channel that it was opening."""
 READY_SECONDS = 1.0
 """How long a trivial task may take; longer means that the event loop is blocked."""
+EMBEDDINGS_PER_REQUEST = 16
+"""So many requests for embeddings may be in flight for each of `request_queue_limit`. Some clients send one for each chunk of a
+document, all at once."""
 _ASK_ANOTHER_NODE = "try again at another node"
 
 
@@ -60,6 +65,9 @@ class Sessions:
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._warm_instances = WarmInstances()
         self._layouts = LayoutCache()
+        self._embeddings: Embeddings | None = None
+        self._embedding = 0
+        """How many of `_running` are requests for embeddings."""
         self._nursery: trio.Nursery | None = None
         self._is_drained = False
         """Requests that are cancelled from now on end because this node leaves."""
@@ -68,6 +76,7 @@ class Sessions:
         """Run the tasks of all requests until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._embeddings = Embeddings(self._this_node, self._planner, self._channels, nursery)
             try:
                 await trio.sleep_forever()
             finally:
@@ -142,19 +151,36 @@ class Sessions:
         assert {each.digest for each in request.images} <= {each.digest for each in request.image_files}
         return self._serve(request, Answering)
 
-    @asynccontextmanager
-    async def _serve(self, request: GenerateRequest, kind: Callable[..., Answering]) -> AsyncGenerator[EventStream]:
-        limit = self._this_node.settings.request_queue_limit
-        if len(self._running) >= limit:
+    async def embed(self, request: EmbedRequest) -> bytes:
+        """The vectors of all inputs, in their order. It fails as `generate` does; cancelling it cancels its batches."""
+        settings = self._this_node.settings
+        self._admit(self._embedding, EMBEDDINGS_PER_REQUEST * settings.request_queue_limit)
+        assert self._embeddings is not None
+        scope = self._running[request.session_id] = trio.CancelScope()
+        self._embedding += 1
+        try:
+            with self._limits(scope, settings.request_deadline_seconds) as progressed:
+                return await self._embeddings.embed(request, progressed)
+        finally:
+            self._embedding -= 1
+            del self._running[request.session_id]
+
+    def _admit(self, running: int, limit: int) -> trio.Nursery:
+        if running >= limit:
             raise NoRoom(f"this node has {limit} requests in flight", do="try again in a moment, or ask another node")
         if self._this_node.is_draining:
             raise NodeLeaving("this node is leaving", do=_ASK_ANOTHER_NODE)
         if self._nursery is None:
             raise NoRoom("this node is starting", do="try again in a moment, or ask another node")
+        return self._nursery
+
+    @asynccontextmanager
+    async def _serve(self, request: GenerateRequest, kind: Callable[..., Answering]) -> AsyncGenerator[EventStream]:
+        nursery = self._admit(len(self._running) - self._embedding, self._this_node.settings.request_queue_limit)
         events, scope, done = EventStream(EVENT_BUFFER), trio.CancelScope(), trio.Event()
         self._running[request.session_id] = scope
         # Not in a nursery of its own: that would wrap the reader's exceptions in an exception group.
-        self._nursery.start_soon(self._run, kind, request, events, scope, done)
+        nursery.start_soon(self._run, kind, request, events, scope, done)
         try:
             yield events
         finally:
@@ -172,44 +198,41 @@ class Sessions:
         done: trio.Event,
     ) -> None:
         error: MeshinferError | None = None
+        try:
+            with self._limits(scope, request.deadline_seconds) as progressed:
+                parts = self._this_node, self._planner, self._channels, self._warm_instances
+                await kind(request, events, *parts, progressed, self._waits).run()
+        except MeshinferError as failure:
+            error = failure
+        finally:
+            done.set()
+        events.end(error)
+
+    @contextmanager
+    def _limits(self, scope: trio.CancelScope, deadline_seconds: float) -> Generator[Callable[[], None]]:
+        """Ends a request with an error at its time limits, or when `scope` is cancelled. Yields a function to report progress."""
         stall_seconds = self._this_node.settings.request_stall_seconds or math.inf
-        total = trio.move_on_after(request.deadline_seconds or math.inf)
+        total = trio.move_on_after(deadline_seconds or math.inf)
         stall = trio.move_on_after(stall_seconds)
 
         def progressed() -> None:
             stall.relative_deadline = stall_seconds
 
-        try:
-            with scope, total, stall:
-                await kind(
-                    request,
-                    events,
-                    self._this_node,
-                    self._planner,
-                    self._channels,
-                    self._warm_instances,
-                    progressed,
-                    self._waits,
-                ).run()
-            if total.cancelled_caught:
-                error = DeadlineExceeded(
-                    f"the request took longer than {request.deadline_seconds:.0f} s",
-                    do="request fewer tokens, or raise the setting request_deadline_seconds",
-                )
-            elif stall.cancelled_caught:
-                error = DeadlineExceeded(
-                    f"the request made no progress for {stall_seconds:.0f} s",
-                    do="run `meshinfer doctor`, then try again",
-                )
-        except MeshinferError as failure:
-            error = failure
-        finally:
-            done.set()
+        with scope, total, stall:
+            yield progressed
         if scope.cancelled_caught and self._is_drained:
-            error = NodeLeaving("this node is leaving, and the response was not complete in time", do=_ASK_ANOTHER_NODE)
-        elif scope.cancelled_caught:
-            error = GenerationFailed("the request was cancelled")
-        events.end(error)
+            raise NodeLeaving("this node is leaving, and the response was not complete in time", do=_ASK_ANOTHER_NODE)
+        if scope.cancelled_caught:
+            raise GenerationFailed("the request was cancelled")
+        if total.cancelled_caught:
+            raise DeadlineExceeded(
+                f"the request took longer than {deadline_seconds:.0f} s",
+                do="request fewer tokens, or raise the setting request_deadline_seconds",
+            )
+        if stall.cancelled_caught:
+            raise DeadlineExceeded(
+                f"the request made no progress for {stall_seconds:.0f} s", do="run `meshinfer doctor`, then try again"
+            )
 
 
 async def _set(event: trio.Event) -> None:

@@ -1,0 +1,133 @@
+"""Decides which inputs an embedder computes next. Pure.
+
+Each client has two *flows*: one for its queries, and one for its bulk work. Flows share the runner by start-time fair queueing
+over tokens, so a query waits for one step at most. A step takes inputs of several batches, but never of both kinds of flows.
+
+While a chat runs on the node, a flow computes only if it has credit (a token bucket of seconds).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from meshinfer.pipeline.channel import Channel
+from meshinfer.wire.embeddings import EmbedderInput
+from meshinfer.wire.records import EmbedBatch
+
+STEP_SECONDS = 0.25
+"""A step cannot be interrupted. Raising it delays queries; lowering it costs throughput."""
+LEAST_STEP_TOKENS = 128
+"""A shorter step takes nearly as long, because it reads all weights."""
+MOST_STEP_TOKENS = 16_384
+SHARE_BESIDE_CHATS = 0.1
+"""Share of the time that a flow gets while a chat runs on its node. Raising it slows the chat."""
+BURST_SECONDS = 2.0
+"""The credit of a flow that has rested. Queries and short documents need no more, so they are never held back."""
+
+
+@dataclass(eq=False, slots=True)
+class QueuedBatch:
+    """A batch that is not complete yet."""
+
+    record: EmbedBatch
+    channel: Channel
+    computed: int = 0
+    """Number of its inputs that have vectors."""
+    vectors: list[bytes] = field(default_factory=list[bytes])
+
+
+class StepPart(NamedTuple):
+    """The next inputs of a batch."""
+
+    batch: QueuedBatch
+    inputs: Sequence[EmbedderInput]
+    tokens: int
+
+
+@dataclass(slots=True)
+class _Flow:
+    batches: deque[QueuedBatch] = field(default_factory=deque[QueuedBatch])
+    virtual_tokens: int = 0
+    rested_at: float = -math.inf
+    """When its credit is full again."""
+
+    @property
+    def has_credit_at(self) -> float:
+        return self.rested_at - BURST_SECONDS / SHARE_BESIDE_CHATS
+
+
+class EmbedderQueue:
+    """The batches of all origins."""
+
+    def __init__(self) -> None:
+        self.gives_way = False
+        """A chat runs on this node."""
+        self.step_tokens = LEAST_STEP_TOKENS
+        self._flows: dict[tuple[str, str, bool], _Flow] = {}
+        self._virtual_now = 0
+
+    @property
+    def batches(self) -> list[QueuedBatch]:
+        return [batch for flow in self._flows.values() for batch in flow.batches]
+
+    def add(self, batch: QueuedBatch) -> None:
+        flow = self._flows.setdefault(_flow_key(batch), _Flow())
+        flow.virtual_tokens = max(flow.virtual_tokens, self._virtual_now)
+        flow.batches.append(batch)
+
+    def remove(self, batch: QueuedBatch) -> None:
+        self._flows[_flow_key(batch)].batches.remove(batch)
+
+    def remove_if(self, is_ended: Callable[[QueuedBatch], bool]) -> None:
+        for batch in filter(is_ended, self.batches):
+            self.remove(batch)
+
+    def due_at(self) -> float:
+        """When there is a step to run. Infinite without batches."""
+        return min(map(self._due_at, self._flows.values()), default=math.inf)
+
+    def _due_at(self, flow: _Flow) -> float:
+        if not flow.batches:
+            return math.inf
+        return flow.has_credit_at if self.gives_way and flow.batches[0].record.gives_way else -math.inf
+
+    def next_step(self, now: float) -> list[StepPart]:
+        """Empty if nothing is due."""
+        self._flows = {key: flow for key, flow in self._flows.items() if flow.batches or flow.rested_at > now}
+        due = [flow for flow in self._flows.values() if self._due_at(flow) <= now]
+        due.sort(key=lambda flow: (flow.virtual_tokens, flow.batches[0].record.is_bulk))
+        if not due:
+            return []
+        self._virtual_now = max(self._virtual_now, due[0].virtual_tokens)
+        is_bulk, left = due[0].batches[0].record.is_bulk, self.step_tokens
+        parts: list[StepPart] = []
+        for batch in (batch for flow in due for batch in flow.batches if batch.record.is_bulk == is_bulk):
+            inputs, end, tokens = batch.record.inputs, batch.computed, 0
+            while end < len(inputs) and tokens < left:
+                tokens += len(inputs[end].token_ids)
+                end += 1
+            parts.append(StepPart(batch, inputs[batch.computed : end], tokens))
+            if (left := left - tokens) <= 0:
+                break
+        return parts
+
+    def charge(self, parts: Sequence[StepPart], seconds: float, now: float) -> None:
+        """Record that a step has just taken `seconds`."""
+        tokens = sum(part.tokens for part in parts)
+        for part in parts:
+            flow = self._flows[_flow_key(part.batch)]
+            flow.virtual_tokens = max(flow.virtual_tokens, self._virtual_now) + part.tokens
+            flow.rested_at = max(flow.rested_at, now - seconds) + seconds * part.tokens / tokens / SHARE_BESIDE_CHATS
+            if not self.gives_way:  # an idle node lends no time
+                flow.rested_at = min(flow.rested_at, now + BURST_SECONDS / SHARE_BESIDE_CHATS)
+        if tokens >= self.step_tokens or seconds > STEP_SECONDS:  # a short step says little about a full one
+            fitting = int(tokens * STEP_SECONDS / max(seconds, 1e-6))
+            self.step_tokens = max(LEAST_STEP_TOKENS, min(fitting, 4 * self.step_tokens, MOST_STEP_TOKENS))
+
+
+def _flow_key(batch: QueuedBatch) -> tuple[str, str, bool]:
+    return batch.channel.peer, batch.record.client, batch.record.is_bulk

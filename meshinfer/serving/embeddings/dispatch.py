@@ -1,0 +1,270 @@
+"""Decides which instance computes which inputs of this node's requests. Pure.
+
+    job (a request) ──cut into──▶ batches ──sent to──▶ lanes (instances), each with a few in flight
+
+- A lane gets its next batch when it returns one. So lanes share a job by their measured speed.
+- Batches shrink towards the end (guided self-scheduling). A lane gets none that it would finish after all other work.
+- An idle lane repeats a batch that it would finish much sooner than its lane. The first result counts (MapReduce's backup tasks).
+- Short jobs have a window of their own, so they pass bulk work. Clients take turns, and so do the jobs of a client.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.wire.embeddings import EmbedRequest
+from meshinfer.wire.records import MAX_BATCH_INPUTS, MAX_OPEN_BATCHES, MAX_VECTOR_BYTES
+
+SHORT_TOKENS = 512
+"""A job of up to this size counts as a query."""
+BATCH_SECONDS = 0.25
+"""Work in one batch. Lowering it costs the origin more time per input."""
+LEAST_BATCH_SECONDS = 0.05
+MOST_BATCH_TOKENS = 16_384
+"""Encoding a batch of this size blocks the event loop for less than a millisecond."""
+WINDOW_SECONDS = 0.6
+"""Work in flight on a lane. It hides a round trip of up to 0.35 s. Raising it leaves more with a lane that slows down."""
+ASSUMED_TOKENS_PER_SECOND = 2000.0
+"""Of a lane that is not measured: MiniLM on one slow core."""
+MEMORY_SECONDS = 1.5
+"""A lane's speed is the mean over about this much of its working time."""
+FORGET_SECONDS = 5.0
+"""An idle lane's speed is measured again after this time: the chat that slowed it may have ended."""
+REPEAT_GAIN = 1.5
+REPEAT_SECONDS = 0.1
+"""A batch is repeated if its lane needs `REPEAT_GAIN` times as long, plus this. Lowering them wastes work on noise."""
+
+
+class Job:
+    """One request, until all its vectors are there."""
+
+    def __init__(self, request: EmbedRequest) -> None:
+        self.request = request
+        self.lengths = [len(each.token_ids) for each in request.inputs]
+        self.is_bulk = sum(self.lengths) > SHORT_TOKENS
+        self.unsent = deque(sorted(range(len(self.lengths)), key=self.lengths.__getitem__, reverse=True))
+        """Indices of inputs, the longest first: a batch then needs little padding, and the last ones are small."""
+        self.vectors: list[bytes] = [b""] * len(self.lengths)
+        self.missing = len(self.lengths)
+        self.error: MeshinferError | None = None
+
+
+@dataclass(eq=False, slots=True)
+class Batch:
+    """Some inputs of a job."""
+
+    job: Job
+    indices: list[int]
+    tokens: int
+    flights: list[Flight] = field(default_factory=list["Flight"])
+
+
+@dataclass(eq=False, slots=True)
+class Flight:
+    """A batch on one lane."""
+
+    batch: Batch
+    lane: Lane
+
+
+@dataclass(eq=False, slots=True)
+class Lane:
+    """One instance, as this origin uses it."""
+
+    flights: list[Flight] = field(default_factory=list[Flight])
+    """In the order in which they were sent."""
+    since: float = -math.inf
+    """When it last returned a batch, or got one while it was idle."""
+    tokens: float = 0.0
+    seconds: float = 0.0
+    """Decayed sums, whose quotient is its speed. 0: not measured."""
+
+    @property
+    def rate(self) -> float:
+        """Tokens per second."""
+        return self.tokens / self.seconds if self.seconds else ASSUMED_TOKENS_PER_SECOND
+
+    def queued_tokens(self, *, is_bulk: bool) -> int:
+        """What a further batch of this kind waits for."""
+        return sum(each.batch.tokens for each in self.flights if is_bulk or not each.batch.job.is_bulk)
+
+    def measure(self, tokens: int, now: float) -> None:
+        seconds = max(now - self.since, 1e-6)
+        kept = math.exp(-seconds / MEMORY_SECONDS)
+        self.tokens, self.seconds, self.since = kept * self.tokens + tokens, kept * self.seconds + seconds, now
+
+
+class Dispatch:
+    """The jobs and lanes of one version of a model, whose vectors have `vector_bytes`."""
+
+    def __init__(self, vector_bytes: int) -> None:
+        self.lanes: list[Lane] = []
+        """Of equally fast ones, the first is used first, so that the others can become idle."""
+        self._vector_bytes = vector_bytes
+        self._waiting: dict[bool, dict[str, deque[Job]]] = {False: {}, True: {}}
+        """By `is_bulk` and client: the jobs with unsent inputs, in the order of their turns."""
+        self._unsent_tokens = {False: 0, True: 0}
+        self._abandoned: list[Flight] = []
+
+    @property
+    def backlog_seconds(self) -> float:
+        """How long the unsent inputs would take on the present lanes."""
+        rate = sum(lane.rate for lane in self.lanes)
+        return sum(self._unsent_tokens.values()) / rate if rate else 0.0
+
+    def add(self, job: Job) -> None:
+        self._queue(job, job.unsent)
+
+    def remove(self, job: Job) -> None:
+        """Stop working on a job."""
+        clients, client = self._waiting[job.is_bulk], job.request.client
+        if job.unsent:
+            self._unsent_tokens[job.is_bulk] -= sum(job.lengths[index] for index in job.unsent)
+            job.unsent.clear()
+            clients[client].remove(job)
+            if not clients[client]:
+                del clients[client]
+        for flight in [each for lane in self.lanes for each in lane.flights if each.batch.job is job]:
+            self._abandon(flight)
+
+    def lose(self, lane: Lane) -> None:
+        """Remove a lane. Its batches are sent again."""
+        self.lanes.remove(lane)
+        for flight in reversed(lane.flights[:]):
+            self._abandon(flight)
+            batch = flight.batch
+            if not batch.flights:
+                self._queue(batch.job, batch.indices)
+                batch.job.unsent.extendleft(reversed(batch.indices))
+
+    def finish(self, flight: Flight, vectors: bytes, now: float) -> None:
+        """Take the result of a flight that is not abandoned."""
+        batch, size = flight.batch, self._vector_bytes
+        if len(vectors) != size * len(batch.indices):
+            self.fail(batch.job, MeshinferError(f"{len(vectors)} bytes of vectors for {len(batch.indices)} inputs"))
+            return
+        for row, index in enumerate(batch.indices):
+            batch.job.vectors[index] = vectors[row * size : (row + 1) * size]
+        batch.job.missing -= len(batch.indices)
+        flight.lane.measure(batch.tokens, now)
+        flight.lane.flights.remove(flight)
+        batch.flights.remove(flight)
+        for other in batch.flights[:]:
+            if batch.tokens < other.lane.rate * (now - other.lane.since):  # it is slower than was thought
+                other.lane.measure(batch.tokens, now)
+            self._abandon(other)
+
+    def fail(self, job: Job, error: MeshinferError) -> None:
+        job.error = error
+        self.remove(job)
+
+    def take_abandoned(self) -> list[Flight]:
+        """Flights whose results are no longer needed."""
+        abandoned, self._abandoned = self._abandoned, []
+        return abandoned
+
+    def assign(self, now: float) -> list[Flight]:
+        """The flights to start now."""
+        for lane in self.lanes:
+            if not lane.flights and now > lane.since + FORGET_SECONDS:
+                lane.tokens = lane.seconds = 0.0
+        started: list[Flight] = []
+        for is_bulk in (False, True):
+            takers = self.lanes
+            while takers and self._waiting[is_bulk]:
+                asked, takers = takers, []
+                for lane in asked:
+                    if batch := self._next_batch(lane, is_bulk=is_bulk):
+                        started.append(_start(batch, lane, now))
+                        takers.append(lane)
+        idle = (lane for lane in self.lanes if not lane.flights)
+        return started + [_start(batch, lane, now) for lane in idle if (batch := self._straggler(lane, now))]
+
+    def _queue(self, job: Job, indices: Iterable[int]) -> None:
+        self._unsent_tokens[job.is_bulk] += sum(job.lengths[index] for index in indices)
+        jobs = self._waiting[job.is_bulk].setdefault(job.request.client, deque())
+        if job not in jobs:
+            jobs.append(job)
+
+    def _abandon(self, flight: Flight) -> None:
+        flight.lane.flights.remove(flight)
+        flight.batch.flights.remove(flight)
+        self._abandoned.append(flight)
+
+    def _rates(self) -> dict[Lane, float]:
+        """A lane that is not measured counts as the fastest, so that it gets work and shows its speed."""
+        best = max((lane.rate for lane in self.lanes if lane.seconds), default=ASSUMED_TOKENS_PER_SECOND)
+        return {lane: lane.rate if lane.seconds else best for lane in self.lanes}
+
+    def _next_batch(self, lane: Lane, *, is_bulk: bool) -> Batch | None:
+        """Cut the lane's next batch from the job whose turn it is. None if the lane should wait."""
+        clients = self._waiting[is_bulk]
+        if not clients or not _has_room(lane, is_bulk=is_bulk):
+            return None
+        client, jobs = next(iter(clients.items()))
+        job, rates, unsent = jobs[0], self._rates(), self._unsent_tokens[is_bulk]
+        queued = {each: each.queued_tokens(is_bulk=is_bulk) for each in self.lanes}
+        own, rate = queued.pop(lane), rates.pop(lane)
+        wanted = min(lane.rate * BATCH_SECONDS, MOST_BATCH_TOKENS)
+        if rates:
+            share = (unsent + own + sum(queued.values())) * rate / (rate + sum(rates.values())) - own
+            wanted = min(wanted, max(share / 2, lane.rate * LEAST_BATCH_SECONDS))
+        count, tokens = _first_inputs(job, wanted, min(MAX_BATCH_INPUTS, MAX_VECTOR_BYTES // self._vector_bytes))
+        if rates:
+            all_elsewhere = (unsent + sum(queued.values())) / sum(rates.values())
+            this_elsewhere = min((queued[each] + tokens) / rates[each] for each in rates)
+            if (own + tokens) / rate > max(all_elsewhere, this_elsewhere):
+                return None
+        batch = Batch(job, [job.unsent.popleft() for _ in range(count)], tokens)
+        self._unsent_tokens[is_bulk] -= tokens
+        if job.unsent:
+            jobs.rotate(-1)
+        else:
+            jobs.popleft()
+        del clients[client]
+        if jobs:
+            clients[client] = jobs
+        return batch
+
+    def _straggler(self, idle: Lane, now: float) -> Batch | None:
+        """The batch of another lane that gains most if the idle one repeats it."""
+        rates, left = self._rates(), dict[Batch, float]()
+        for lane in self.lanes:
+            tokens = 0
+            for flight in sorted(lane.flights, key=lambda each: each.batch.job.is_bulk):
+                tokens += flight.batch.tokens
+                # A batch that is late is expected to take as long again.
+                seconds = abs(lane.since + tokens / rates[lane] - now)
+                left[flight.batch] = min(seconds, left.get(flight.batch, math.inf))
+        gains = {batch: seconds - REPEAT_GAIN * batch.tokens / rates[idle] for batch, seconds in left.items()}
+        best = max(gains, key=gains.__getitem__, default=None)
+        return best if best and gains[best] > REPEAT_SECONDS else None
+
+
+def _has_room(lane: Lane, *, is_bulk: bool) -> bool:
+    same: Sequence[Flight] = [each for each in lane.flights if each.batch.job.is_bulk == is_bulk]
+    is_short_of_work = len(same) < 2 or sum(each.batch.tokens for each in same) < lane.rate * WINDOW_SECONDS
+    return is_short_of_work and len(same) < MAX_OPEN_BATCHES // 2
+
+
+def _first_inputs(job: Job, wanted_tokens: float, most: int) -> tuple[int, int]:
+    """The number and the tokens of the job's next inputs that make up about `wanted_tokens`. At least one."""
+    count = tokens = 0
+    for index in job.unsent:
+        if count and (count == most or tokens + job.lengths[index] / 2 > wanted_tokens):
+            break
+        count, tokens = count + 1, tokens + job.lengths[index]
+    return count, tokens
+
+
+def _start(batch: Batch, lane: Lane, now: float) -> Flight:
+    flight = Flight(batch, lane)
+    if not lane.flights:
+        lane.since = now
+    lane.flights.append(flight)
+    batch.flights.append(flight)
+    return flight

@@ -1,0 +1,109 @@
+"""Has further instances of an embedder placed while this node has much work for it. They take only free memory.
+
+The nodes of these instances free them again: when they are idle (`placement.demand`), or for another model (`placement.eviction`).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
+from meshinfer.planning.workload import Constraints
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.messages import Place
+
+log = logging.getLogger(__name__)
+
+WORK_SECONDS = 3.0
+"""Recent and waiting work for which further instances are placed. A small model loads in about this time."""
+MEASURE_SECONDS = 0.5
+"""Before this, the speed of the first instance is not known."""
+DECAY_SECONDS = 10.0
+"""Recent work fades in this time. So a client that keeps the model busy for a third of the time gets further instances."""
+RETRY_SECONDS = 10.0
+"""Between two searches for nodes with free memory."""
+EVICTED_SECONDS = 30.0
+"""A node whose instance has gone gets no other for this long. Another model may be about to take its memory."""
+_LONGEST_TICK_SECONDS = 0.25
+
+
+@dataclass(slots=True)
+class Pressure:
+    """How long a model has lately had work that several instances could share. Pure."""
+
+    seconds: float = 0.0
+    seen_at: float = -math.inf
+
+    def is_high(self, inputs: int, backlog_seconds: float, now: float) -> bool:
+        """Call it regularly while there is work, with the number of inputs that lack their vectors."""
+        passed, self.seen_at = now - self.seen_at, now
+        self.seconds *= math.exp(-passed / DECAY_SECONDS)
+        if inputs < 2:
+            return False
+        self.seconds += min(passed, _LONGEST_TICK_SECONDS)
+        return self.seconds >= MEASURE_SECONDS and self.seconds + backlog_seconds >= WORK_SECONDS
+
+
+class Scaling:
+    """Adds instances like `placement`."""
+
+    def __init__(self, this_node: ThisNode, planner: PlannerClient, placement: Placement) -> None:
+        self._this_node = this_node
+        self._planner = planner
+        self._placement = placement
+        self._pressure = Pressure()
+        self._high_at = -math.inf
+        self._not_before = -math.inf
+        self._served_at: dict[NodeId, float] = {}
+
+    def saw(self, instances: Iterable[Instance]) -> None:
+        """Record the instances that serve now."""
+        self._served_at |= {each.placement.seats[0].node_id: trio.current_time() for each in instances}
+
+    def is_due(self, inputs: int, backlog_seconds: float) -> bool:
+        """Whether to call `add_instances` now. See `Pressure.is_high`."""
+        now = trio.current_time()
+        if not self._pressure.is_high(inputs, backlog_seconds, now):
+            return False
+        self._high_at = now
+        if now < self._not_before or self._this_node.settings.instances_per_model == 1:
+            return False
+        self._not_before = math.inf
+        return True
+
+    async def add_instances(self) -> None:
+        """Have one placed on each node that can take it, the fastest first, for as long as the work lasts."""
+        model_id, engine = self._placement.model_id, self._placement.forced_engine
+        try:
+            while trio.current_time() < self._high_at + WORK_SECONDS and (nodes := self._free_nodes()):
+                ask = Place(model_id, EMBEDDER_WORKLOAD, Constraints(nodes=nodes, engine=engine))
+                node = (await self._planner.place(ask)).placement.seats[0].node_id
+                self._served_at[node] = trio.current_time()
+                log.info("%s has much work: loading it on %s too", model_id, self._this_node.called(node))
+        except MeshinferError as error:
+            log.debug("no further instance of %s: %s", model_id, error)
+        finally:
+            self._not_before = trio.current_time() + RETRY_SECONDS
+
+    def _free_nodes(self) -> tuple[NodeId, ...]:
+        """Nodes without an instance of the model, and without a running chat."""
+        node, model_id = self._this_node, self._placement.model_id
+        own = [each for each in node.instances_of(model_id) if not self._planner.is_deleted(each)]
+        if not own or any(map(node.is_outdated, own)) or self._planner.eviction.is_awaited(model_id):
+            return ()
+        chats = (each for each in node.instances() if each.sessions and not each.placement.embedder)
+        taken = {seat.node_id for each in (*own, *chats) for seat in each.placement.seats}
+        taken |= {each for each, at in self._served_at.items() if trio.current_time() < at + EVICTED_SECONDS}
+        taken |= node.mesh.doubtful() | node.mesh.out_of_reach()
+        cards = (each for each in node.mesh.topology().nodes if each.runs_embedders and not each.takes_nothing)
+        return tuple(each.node_id for each in cards if each.node_id not in taken)[:256]

@@ -1,0 +1,116 @@
+"""Serves this node's requests for embeddings: gets a ready instance for each, and hands it to the model's `lanes`.
+
+A request only notices a lost node if that had the last instance. It then has the model placed again, and keeps its vectors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+
+import trio
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
+from meshinfer.planning.model_card import EmbedderCard
+from meshinfer.serving.embeddings.dispatch import Job
+from meshinfer.serving.embeddings.lanes import Lanes
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.instance_choice import Begun
+from meshinfer.serving.placement.planner_client import PlannerClient
+from meshinfer.serving.sessions.attempts import KEEP_ALIVE_SECONDS, Retries
+from meshinfer.serving.sessions.runner_channels import RunnerChannels
+from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
+from meshinfer.wire.embeddings import EmbedRequest
+from meshinfer.wire.requests import GenerationFailed, Waiting
+
+
+class Embeddings:
+    """The lanes of all models. Their tasks run in `nursery`."""
+
+    def __init__(
+        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, nursery: trio.Nursery
+    ) -> None:
+        self._this_node = this_node
+        self._planner = planner
+        self._channels = channels
+        self._nursery = nursery
+        self._lanes: dict[tuple[ModelId, str], Lanes] = {}
+        """By model and digest."""
+
+    async def embed(self, request: EmbedRequest, progressed: Callable[[], None]) -> bytes:
+        """The vectors of all inputs, in their order. `progressed` is called for each sign of progress."""
+        card = (await self._this_node.model_cards.get(request.model_id)).card.embedder
+        if card is None:
+            raise BadInput(f"{request.model_id} is not an embedding model")
+        if not request.inputs:
+            return b""
+        watch = self._this_node.mesh.changes()
+        while self._planner.eviction.is_awaited(request.model_id):  # older requests wait for its memory
+            progressed()
+            with trio.move_on_after(KEEP_ALIVE_SECONDS):
+                await watch.changed()
+        job = Job(request)
+        await self._attempt_until_done(job, card, progressed)
+        return b"".join(job.vectors)
+
+    async def _attempt_until_done(self, job: Job, card: EmbedderCard, progressed: Callable[[], None]) -> None:
+        model_id, mesh, retries = job.request.model_id, self._this_node.mesh, Retries()
+        watch, avoid = mesh.changes(), frozenset[NodeId]()
+        begun: Begun | None = None
+        lanes: Lanes | None = None
+
+        def waiting(sign: Waiting) -> None:
+            if sign.phase != "planning":
+                progressed()
+
+        with self._planner.eviction.claim() as wait_for, ExitStack() as at_end:
+            while True:
+                instance = None
+                try:
+                    instance = await self._planner.ready_instance(model_id, EMBEDDER_WORKLOAD, waiting, avoid, 0, begun)
+                    wait_for(())
+                    begun = _begun_on(instance, begun)
+                    if lanes is None:
+                        lanes = self._lanes_of(instance.placement, card)
+                        lanes.add(job, progressed)
+                        at_end.callback(lanes.remove, job)
+                    await lanes.complete(job, instance)
+                except MeshinferError as error:
+                    if isinstance(error, MemoryInUse):
+                        wait_for(error.models)
+                        progressed()
+                    retries.done = len(job.vectors) - job.missing
+                    pause = retries.failed(error, trio.current_time(), had_instance=instance is not None)
+                else:
+                    return
+                if pause is not None:
+                    await trio.sleep(pause.seconds)
+                    with trio.move_on_after(pause.news_seconds):
+                        await watch.changed()
+                    avoid = mesh.out_of_reach()
+                    if instance and retries.failures > 1:
+                        avoid |= self._this_node.blocked_ends(instance.placement)
+
+    def _lanes_of(self, placement: Placement, card: EmbedderCard) -> Lanes:
+        key = placement.model_id, placement.model_digest
+
+        async def run(lanes: Lanes) -> None:
+            await lanes.run()
+            del self._lanes[key]
+
+        if key not in self._lanes:
+            self._lanes[key] = Lanes(self._this_node, self._planner, self._channels, placement, card, self._nursery)
+            self._nursery.start_soon(run, self._lanes[key])
+        return self._lanes[key]
+
+
+def _begun_on(instance: Instance, before: Begun | None) -> Begun:
+    """Raises GenerationFailed if the request began on other weights, whose vectors cannot be compared with these."""
+    digest = instance.placement.model_digest
+    if before is not None and before.model_digest != digest:
+        raise GenerationFailed(f"a pull has replaced {instance.placement.model_id} during the request", do="try again")
+    return Begun(digest, 0, instance)
