@@ -20,7 +20,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.describe import card_of
-from meshinfer.engine.llama.layer_range import LayerRange, Logits, RangeContext
+from meshinfer.engine.llama.layer_range import LayerRange, Logits, RangeContext, StepImages
 from meshinfer.engine.llama.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.state_format import State, logged_memories
@@ -77,6 +77,7 @@ class ContextSize:
     kv_format: KvFormat
     has_spare_id: bool = False
     """One more sequence id, after the others. It pins a sliding window, or is the scratch id of a model with recurrent states."""
+    takes_images: bool = False
 
 
 class Context:
@@ -87,7 +88,7 @@ class Context:
         set_variables({"LLAMA_ATTN_ROT_DISABLE": str(int(has_unlike_heads(layers.header)))})  # read for each context
         self.kv_format: KvFormat = _usable_format(layers, size.kv_format)
         with logged_lines() as lines:
-            self._range = RangeContext(layers, _parameters(size, self.kv_format))
+            self._range = RangeContext(layers, _parameters(size, self.kv_format), takes_images=size.takes_images)
         first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)  # others only probed the graph
         self.memories = logged_memories(lines[first:])
         self._scratch_id = size.sequences if self.traits.has_state else MOST_SEQUENCES
@@ -102,14 +103,20 @@ class Context:
         self._pointer = self._memory = None
 
     def run(
-        self, seq_ids: Sequence[int], positions: Sequence[int], tokens: Array, hidden: Array | None, logits: Logits
+        self,
+        seq_ids: Sequence[int],
+        positions: Sequence[int],
+        tokens: Array,
+        hidden: Array | None,
+        logits: Logits,
+        images: StepImages | None = None,
     ) -> Array:
         """As `RangeContext.run`."""
         threads, began = _threads(), time.monotonic()
         if (count := threads.begin_step(tokens.size)) != self._thread_count:
             lc.llama_set_n_threads(self._pointer, count, count)
             self._thread_count = count
-        results = self._range.run(seq_ids, positions, tokens, hidden, logits)
+        results = self._range.run(seq_ids, positions, tokens, hidden, logits, images)
         now = time.monotonic()
         threads.end_step(now - began, now)
         return results

@@ -90,9 +90,9 @@ def input_width(header: GgufHeader) -> int:
 
 
 def feature_layers(header: GgufHeader) -> int:
-    """The number of layers, from the first on, that take an image's features."""
+    """The number of layers, from the first on, whose input takes a part of an image's features."""
     mapped = (layer + 1 for layer, part in enumerate(header.get("deepstack_mapping", ())) if part >= 0)
-    return max(1, header.get("n_deepstack_layers", 0), *mapped)
+    return max((1 + header.get("n_deepstack_layers", 0), *mapped))
 
 
 def tensor_use(header: GgufHeader, name: str) -> int:
@@ -224,6 +224,7 @@ def _tied_layers(header: GgufHeader) -> list[tuple[int, int]]:
     """Pairs of layers that must be in one stage, because the second reads more of the first than the streams."""
     layers = range(layer_count(header))
     tied = list(zip(header.get("attention.kv_source_map", ()), layers, strict=False))
+    tied.append((0, feature_layers(header) - 1))
     if header.get("loop.end"):
         tied.append((header.get("loop.start"), header.get("loop.end") - 1))
     if has_indexer := indexers(header):

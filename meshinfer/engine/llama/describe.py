@@ -114,6 +114,7 @@ def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
         image_tokens=passes * tokens,
         spans=((PROJECTOR, min(each.offset for each in tensors), max(each.end for each in tensors)),),
         extra=LLAMA,
+        longest_run=projector.bidirectional_tokens,
         first_layers=cuts.feature_layers(header),
     )
 

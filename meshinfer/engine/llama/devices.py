@@ -110,7 +110,7 @@ def model_parameters(offload: Offload, layers: int, after: int = 0) -> Any:
     if counts:
         counts[-1] += after + 1
     # An empty list too, because without one llama.cpp takes all GPUs.
-    gpus = (ctypes.c_void_p * (len(counts) + 1))(*(_gpu(each.device_id) for each in offload.gpus))
+    gpus = (ctypes.c_void_p * (len(counts) + 1))(*(gpu_handle(each.device_id) for each in offload.gpus))
     split = (ctypes.c_float * lc.llama_max_devices())(*counts)
     overrides = (_Override * 2)()
     if counts and (pattern := cpu_experts_pattern(offload)):
@@ -121,7 +121,8 @@ def model_parameters(offload: Offload, layers: int, after: int = 0) -> Any:
     return parameters
 
 
-def _gpu(device_id: str) -> int:
+def gpu_handle(device_id: str) -> int:
+    """The `ggml_backend_dev_t` of a GPU. Raises MeshinferError if it is not there."""
     if device_id == CPU_DEVICE or device_id not in _handles():
         raise MeshinferError(
             f"llama.cpp finds no GPU {device_id} on this node", do="check its driver, then restart meshinfer"

@@ -84,7 +84,7 @@ class LlamaEngine(Engine):
         layers = load_range(
             directory, seat.start, seat.end, seat.offload, progress=progress, files_pending=files_pending
         )
-        self._stage = stage = LlamaStage(layers, load)
+        self._stage = stage = LlamaStage(layers, load, files_pending)
         if load.draft_path and not load.placement.mtp:
             stage.draft = _load_draft(load, layers, progress)
         return stage
@@ -103,6 +103,7 @@ class LlamaEngine(Engine):
     def rebind(self, load: LoadSeat) -> None:
         if self._stage is not None:
             self._stage.set_kv_format(load.placement.kv_format)
+            self._stage.set_vision(load)
             if not load.placement.draft:
                 self._stage.drop_draft()
 

@@ -13,7 +13,7 @@ from meshinfer.engine.llama.library import ggml_function
 
 POINTER = ctypes.c_void_p
 F32, I32 = 0, 26
-INPUT_FLAG = 1
+INPUT_FLAG, COMPUTE_FLAG = 1, 16
 _WEIGHTS_USAGE = 1
 
 

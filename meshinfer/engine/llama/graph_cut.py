@@ -31,6 +31,8 @@ _NONE, _GET_ROWS, _CONT, _SCALE, _MUL_MAT, *_NORMS = map(
     ggml.op_number, ("NONE", "GET_ROWS", "CONT", "SCALE", "MUL_MAT", "NORM", "RMS_NORM")
 )
 _NO_SEQUENCE = -1
+_OF_TOKENS = ("engram_rows",)
+"""Streams that the graph of an image does not have."""
 _SPARE_TENSORS = 128
 """Room in a graph for the tensors that are added to it: one for each stream, and three more."""
 
@@ -140,9 +142,12 @@ class GraphCut:
             buffer = ggml.host_buffer(array.ctypes.data, array.nbytes, holds_weights=array is embedding)
             resources.callback(ggml.free_buffer, buffer)
             self._buffers[array.ctypes.data] = buffer
-        self._entry_distance: int | None = None
+        self._entry_distances: dict[bool, int] = {}
+        """From the embedding's lookup, by whether the graph is an image's."""
         self._exits: dict[CarriedStream, tuple[int, int]] = {}
         """The node of each stream that this stage computes, and its number of elements."""
+        self._unused: list[CarriedStream] = []
+        """Those that this stage would compute, but that the latest graph lacks."""
         self._graph_tokens = 0
 
     def feed(self, first: int, tokens: list[int], hidden: NDArray[np.float32] | None) -> None:
@@ -155,10 +160,21 @@ class GraphCut:
             array[rows] = hidden[:, column : column + stream.width]
             column += stream.width
 
+    def feed_entry(self, features: NDArray[np.float32], width: int) -> None:
+        """Put the first layer's input into the `features` of an image's micro-batch, if it has that `width`.
+
+        Many architectures pass features to their first layer as they are. The entry is then an input, which cannot be replaced.
+        """
+        for stream, node in self._layers.inputs.items():
+            if node == ENTRY and stream.width == width:
+                features[:, :width] = self._inputs[stream][: len(features)]
+
     def finish(self, tokens: int) -> None:
         """Fetch the streams from the device, after a micro-batch of that many tokens."""
         if self._graph_tokens != tokens:
             raise MeshinferError(f"llama.cpp divided a batch of {tokens} tokens, which mixes up a stage's rows")
+        for stream in self._unused:
+            self._outputs[stream][:tokens] = 0
         for stream, (tensor, size) in self._exits.items():
             if size != tokens * stream.width:
                 raise _unexpected(stream)
@@ -182,21 +198,28 @@ class GraphCut:
             factors = graph.rows["op_params"][:, 0]
             wrong, right = np.array(layers.rescaled, np.float32)
             factors[(graph.rows["op"] == _SCALE) & np.isclose(factors.view(np.float32), wrong)] = right.view(np.int32)
-        made = (stream for stream in layers.outputs if stream not in layers.inputs)
-        exits = {stream: self._find(graph, lookup, stream, layers.outputs[stream]) for stream in made}
+        features = _features(lookup)
+        lacking = _OF_TOKENS if features else ()
+        made = [stream for stream in layers.outputs if stream not in layers.inputs]
+        self._unused = [stream for stream in made if stream.node in lacking]
+        exits = {
+            each: self._find(graph, lookup, each, layers.outputs[each]) for each in made if each.node not in lacking
+        }
         self._exits = {stream: (each, prod(_at(each).ne)) for stream, each in exits.items()}
-        entries = {stream: self._find(graph, lookup, stream, node) for stream, node in layers.inputs.items() if node}
+        taken = {stream: node for stream, node in layers.inputs.items() if node and stream.node not in lacking}
+        entries = {stream: self._find(graph, lookup, stream, node) for stream, node in taken.items()}
         for stream, entry in entries.items():
             if prod(shape := tuple(_at(entry).ne)) != tokens * stream.width:
                 raise _unexpected(stream)
-            _make_copy_of(entry, self._leaf(graph, self._inputs[stream], ggml.F32, shape))
+            if entry != features:  # see `feed_entry`
+                _make_copy_of(entry, self._leaf(graph, self._inputs[stream], ggml.F32, shape))
         if layers.embedding is not None:
             _at(lookup).src[0] = self._leaf(graph, self._embedding, layers.embedding.type, layers.embedding.shape[::-1])
             _at(lookup).src[1] = self._leaf(graph, self._tokens, ggml.I32, (tokens,))
         if self._absent:
             _drop_readers(graph, self._absent)
         for stream, each in exits.items():
-            if _at(each).op == _NONE or not ggml.is_contiguous(each):
+            if (_at(each).op == _NONE and each != features) or not ggml.is_contiguous(each):
                 raise _unexpected(stream)
             ggml.keep_as_output(each)
         return list(entries.values())
@@ -209,9 +232,10 @@ class GraphCut:
 
     def _find(self, graph: Graph, lookup: int, stream: CarriedStream, node: str) -> int:
         if node == ENTRY:
-            if self._entry_distance is None:
-                self._entry_distance = _find_entry(graph, lookup) - lookup
-            found = [lookup + self._entry_distance]
+            features = _features(lookup)
+            if bool(features) not in self._entry_distances:
+                self._entry_distances[bool(features)] = _find_entry(graph, features or lookup) - lookup
+            found = [lookup + self._entry_distances[bool(features)]]
         elif node != EXIT:
             found = graph.named(node) or graph.named(node.replace("l_out", "l_last"))
         elif stream.width == _at(lookup).ne[0]:
@@ -259,6 +283,11 @@ def embedding_lookup(graph: Graph) -> int:
     """The node that reads the token embedding."""
     lookups = graph.where(graph.rows["op"] == _GET_ROWS)
     return next(each for each in lookups if _at(_at(each).src[0]).name == EMBEDDING.encode())
+
+
+def _features(lookup: int) -> int:
+    """The input that takes an image's features, which follows that for token ids. 0 in a graph for text."""
+    return 0 if _at(lookup).flags & ggml.COMPUTE_FLAG else _at(lookup).src[1] + TENSOR_STRIDE
 
 
 def _find_entry(graph: Graph, lookup: int) -> int:

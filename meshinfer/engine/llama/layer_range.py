@@ -7,9 +7,10 @@ is read from the stored files (`engine.llama.slice_file`) and connected to its n
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -22,8 +23,9 @@ from meshinfer.engine.llama.cuts import tensor_use, vocabulary_size
 from meshinfer.engine.llama.devices import cpu_experts_pattern, model_parameters
 from meshinfer.engine.llama.ggml import memory_at
 from meshinfer.engine.llama.graph_check import check_slice
-from meshinfer.engine.llama.graph_cut import GraphCut, GraphHook
+from meshinfer.engine.llama.graph_cut import Graph, GraphCut, GraphHook
 from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
+from meshinfer.engine.llama.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.slice_file import load_slice, read_stored
 from meshinfer.engine.llama.slices import SHORT_ROPE, Slice, TensorContent, slice_of
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
@@ -31,9 +33,13 @@ from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
 from meshinfer.system.memory import advise_huge_pages, anonymous_mappings
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
+from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
 
 Logits = Literal["last", "all", "none"]
 """For which tokens of each row the last stage returns logits."""
+
+_MicroBatch = tuple[list[int], int, int, RunPart | None]
+"""Rows, their range of tokens, and the part of an image in which that lies."""
 
 _LOOK_SECONDS = 0.2
 _REPORTS = 100
@@ -44,6 +50,15 @@ _IN_SEQUENCE_ORDER = frozenset({"deepseek4", "deepseek41"})
 
 class CacheFull(OutOfMemory):
     """llama.cpp found no room for a batch in its KV cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepImages:
+    """The images of a step's sessions."""
+
+    by_row: Sequence[Sequence[PromptImage]]
+    features: Mapping[bytes, NDArray[np.float32]]
+    """By digest. Only the first stage reads them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +172,7 @@ def load_range(
     start_backends()
     if not is_whole:
         check_slice(header, layers)
-    _wait_for(needed, directory, files_pending, reports.waiting)
+    wait_for_tensors(needed, directory, files_pending, reports.waiting)
 
     parameters = model_parameters(offload, layers.lead_in + end - start, after=layers.further_layers)
     with ExitStack() as resources, logged_lines():
@@ -215,8 +230,11 @@ def _load_file(file: Path, parameters: Any) -> int | None:
     return lc.llama_model_load_from_file(str(file).encode(), parameters)
 
 
-def _wait_for(
-    tensors: Sequence[GgufTensor], directory: Path, files_pending: Callable[[], bool], report: Callable[[int], None]
+def wait_for_tensors(
+    tensors: Sequence[GgufTensor],
+    directory: Path,
+    files_pending: Callable[[], bool],
+    report: Callable[[int], None] = lambda _: None,
 ) -> None:
     """Wait until a part has all these tensors: holes read as zeros. llama.cpp reads them by size, not by layer."""
     while True:
@@ -245,14 +263,15 @@ def _overlap(ranges: Sequence[tuple[int, int]], tensor: GgufTensor) -> int:
 
 
 class RangeContext:
-    """A `llama_context` for loaded layers. It adds what a slice needs to `parameters`.
+    """A `llama_context` for loaded layers. It adds what a slice needs to `parameters`. Only one that `takes_images` runs them.
 
     Raises:
         OutOfMemory: an allocation failed.
     """
 
-    def __init__(self, layers: LayerRange, parameters: Any) -> None:
-        self._layers, self._cut, self._hook = layers, None, None
+    def __init__(self, layers: LayerRange, parameters: Any, *, takes_images: bool = False) -> None:
+        self._layers, self._cut, self._rope, self._hook = layers, None, None, None
+        self._takes_images = takes_images
         # llama.cpp drops rows without logits before the last MLP. A stub vocabulary makes logits cheap. Otherwise a trailer
         # is the last layer, or the architecture keeps all rows for a multi-token prediction head.
         self._computes_logits = layers.is_last or not (layers.slice.has_vocabulary or layers.slice.has_trailer)
@@ -260,7 +279,10 @@ class RangeContext:
         with ExitStack() as resources, logged_lines():
             if not (layers.is_first and layers.is_last):
                 self._cut = GraphCut(layers.slice, layers.embedding, layers.absent, parameters.n_ubatch, resources)
-                self._hook = GraphHook(self._cut.cut, resources)
+            if takes_images and uses_mrope(layers.model):
+                self._rope = RopeInput(parameters.n_ubatch, resources)
+            if self._cut or self._rope:
+                self._hook = GraphHook(self._change, resources)
                 self._hook.install(parameters)
             if not layers.is_last:
                 parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
@@ -287,6 +309,12 @@ class RangeContext:
     def close(self) -> None:
         self._resources.close()
 
+    def _change(self, graph: Graph) -> None:
+        if self._cut:
+            self._cut.cut(graph)
+        if self._rope:
+            self._rope.connect(graph)
+
     def run(
         self,
         sequences: Sequence[int],
@@ -294,6 +322,7 @@ class RangeContext:
         tokens: NDArray[np.int32],
         hidden: NDArray[np.float32] | None = None,
         logits: Logits = "last",
+        images: StepImages | None = None,
     ) -> NDArray[np.float32]:
         """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
 
@@ -303,16 +332,18 @@ class RangeContext:
             tokens: (rows, length). Some architectures read them in later stages too.
             hidden: (rows, length, `input_width`), except on the first stage.
             logits: ignored except on the last stage.
+            images: None if no row's session has one.
 
         Returns:
             (rows, length, `output_width`). The last stage returns (rows, rows × length or 0, `vocab_size`).
 
         Raises:
-            ProtocolError: a token id or the shape of `hidden` does not fit the model.
+            ProtocolError: a token id, an image or the shape of `hidden` does not fit the model.
             CacheFull: some rows may have been appended.
         """
         layers, (rows, length) = self._layers, tokens.shape
         ids: list[list[int]] = tokens.tolist()
+        parts = self._image_parts(images, positions, ids) if images else []
         if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
             raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
         expected = None if layers.is_first else (rows, length, self._input_width)
@@ -320,7 +351,8 @@ class RangeContext:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
         result = np.empty((rows, kept, self._result_width), np.float32)
-        for chosen, begin, end in self._micro_batches(sequences, length):
+        batches = self._apart(parts, positions, length) if any(parts) else self._micro_batches(sequences, length)
+        for chosen, begin, end, part in batches:
             first_kept = max(begin, length - kept)
             place, count = first_kept - (length - kept), max(end - first_kept, 0)
             self._batch.clear()
@@ -330,13 +362,19 @@ class RangeContext:
                     self._cut.feed(self._batch.size, ids[row][begin:end], own)
                 own_ids = ids[row][begin:end] if layers.slice.has_vocabulary else [0] * (end - begin)
                 self._batch.add(sequences[row], positions[row] + begin, own_ids, count * self._computes_logits)
-            self._compute()
+            if self._rope:
+                spans = ((images.by_row[row] if images else (), positions[row] + begin) for row in chosen)
+                self._rope.feed([each for own, first in spans for each in rope_positions(own, first, end - begin)])
+            if images and part:
+                self._compute_image(part, positions[chosen[0]] + begin, images)
+            else:
+                self._compute(self._batch.fields)
             for number, row in enumerate(chosen if count else ()):
                 self._read(number * count, result[row, place : place + count])
         return result.reshape(-1, self._vocab_size) if layers.is_last else result
 
-    def _micro_batches(self, sequences: Sequence[int], length: int) -> Iterator[tuple[list[int], int, int]]:
-        """Rows and their range of tokens, such that llama.cpp computes each with one graph and keeps the order."""
+    def _micro_batches(self, sequences: Sequence[int], length: int) -> Iterator[_MicroBatch]:
+        """Such that llama.cpp computes each with one graph and keeps the order."""
         groups: list[list[int]] = []
         for row in sorted(range(len(sequences)), key=sequences.__getitem__):
             fits = groups and (len(groups[-1]) + 1) * length <= self._most_tokens
@@ -346,18 +384,67 @@ class RangeContext:
                 groups.append([row])
         for group in groups:
             for begin in range(0, length, self._most_tokens):
-                yield group, begin, min(begin + self._most_tokens, length)
+                yield group, begin, min(begin + self._most_tokens, length), None
 
-    def _compute(self) -> None:
+    def _image_parts(self, images: StepImages, positions: Sequence[int], ids: list[list[int]]) -> list[list[RunPart]]:
+        """The parts of runs in each row. Their image ids in `ids` are replaced by placeholders."""
+        if not self._takes_images:
+            raise ProtocolError("a session with images", expected="none in a placement without a vision encoder")
+        found: list[list[RunPart]] = []
+        for own, position, row in zip(images.by_row, positions, ids, strict=True):
+            found.append(list(run_parts(own, position, len(row))))
+            for part in found[-1]:
+                run, first = part.run, part.position - position
+                if run.is_bidirectional and not run.tokens - part.skipped == part.count <= self._most_tokens:
+                    raise ProtocolError(
+                        f"a step with {part.count} of an image's {run.tokens} bidirectional tokens",
+                        expected=f"all of them, and at most {self._most_tokens}",
+                    )
+                row[first : first + part.count] = [run.token_id] * part.count
+        return found
+
+    def _apart(
+        self, parts: Sequence[Sequence[RunPart]], positions: Sequence[int], length: int
+    ) -> Iterator[_MicroBatch]:
+        """One row at a time, and text apart from images: not all architectures take both in one batch."""
+        for row, (own, position) in enumerate(zip(parts, positions, strict=True)):
+            starts = {part.position - position: part for part in own}
+            edges = sorted({0, length, *starts, *(start + part.count for start, part in starts.items())})
+            for first, last in pairwise(edges):
+                for begin in range(first, last, self._most_tokens):
+                    yield [row], begin, min(begin + self._most_tokens, last), starts.get(first)
+
+    def _compute_image(self, part: RunPart, position: int, images: StepImages) -> None:
+        """Compute the batch, which begins at `position`, as features. Later stages do too: some layers treat these differently."""
+        model, count = self._layers.model, self._batch.size
+        features = np.zeros((count, lc.llama_model_n_embd_inp(model)), np.float32)
+        if self._layers.is_first:
+            first = part.feature_row + position - part.position
+            given = images.features.get(part.digest, features[:0])[first : first + count]
+            if given.shape != features.shape:
+                raise ProtocolError(f"features of shape {given.shape}", expected=str(features.shape))
+            features[:] = given
+        elif self._cut:
+            self._cut.feed_entry(features, lc.llama_model_n_embd(model))
+        lc.llama_set_causal_attn(self.context, not part.run.is_bidirectional)
+        try:
+            self._compute(self._batch.with_features(features))
+        finally:
+            lc.llama_set_causal_attn(self.context, True)
+
+    def _compute(self, batch: Any) -> None:
         size = self._batch.size
-        code = lc.llama_decode(self.context, self._batch.fields)
+        code = lc.llama_decode(self.context, batch)
         if code == _NO_SLOT:
             raise CacheFull(f"llama.cpp has no room for {size} more tokens in its KV cache")
         if code:
             raise failure(f"llama.cpp failed to compute a batch of {size} tokens")
         lc.llama_synchronize(self.context)
-        if self._cut and self._hook:
+        if self._hook:
             self._hook.check()
+        if self._rope:
+            self._rope.check()
+        if self._cut:
             self._cut.finish(size)
 
     def _read(self, first: int, rows: NDArray[np.float32]) -> None:
@@ -400,3 +487,15 @@ class TokenBatch:
         self._positions[place] = range(position, position + count)
         self._has_logits[place] = [0] * (count - with_logits) + [1] * with_logits
         self.fields.n_tokens += count
+
+    def with_features(self, features: NDArray[np.float32]) -> Any:
+        """A `llama_batch` with these rows in place of the token ids. With M-RoPE, llama.cpp reads a position for each section."""
+        fields, size = self.fields, self.size
+        return lc.llama_batch(
+            n_tokens=size,
+            embd=features.ctypes.data_as(ctypes.POINTER(ctypes.c_float)),
+            pos=(ctypes.c_int32 * (SECTIONS * size))(*self._positions[:size] * SECTIONS),
+            n_seq_id=fields.n_seq_id,
+            seq_id=fields.seq_id,
+            logits=fields.logits,
+        )

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
-from meshinfer.base.errors import MeshinferError, OutOfMemory
+from meshinfer.base.errors import MeshinferError, MissingExtra, OutOfMemory
 from meshinfer.system.llama_binding import import_binding
 
 log = logging.getLogger(__name__)
@@ -70,6 +70,20 @@ class _Log:
 _log = _Log()
 _log_callback = lc.llama_log_callback(_log.write)
 lc.llama_log_set(_log_callback, None)
+
+
+@cache
+def load_mtmd() -> Any:
+    """The binding's module for mtmd, which encodes images. Raises MissingExtra if this build lacks it."""
+    try:
+        mtmd: Any = importlib.import_module("llama_cpp.mtmd_cpp")
+    except (ImportError, OSError, RuntimeError, AttributeError):
+        raise MissingExtra(
+            "llama.cpp was built without mtmd on this node, so it cannot read images",
+            do="run `meshinfer engine install` there",
+        ) from None
+    mtmd.mtmd_helper_log_set(_log_callback, None)
+    return mtmd
 
 
 @cache

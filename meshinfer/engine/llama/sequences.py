@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.context import Context
-from meshinfer.engine.llama.layer_range import Logits
+from meshinfer.engine.llama.layer_range import Logits, StepImages
 from meshinfer.engine.llama.library import failure
 from meshinfer.engine.llama.state_format import State
 
@@ -101,11 +101,20 @@ class SequenceTable:
         self._clock = itertools.count(1)
         self._pinned: KvSequence | None = None
 
-    def run(self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, logits: Logits) -> Array:
+    def run(
+        self,
+        caches: Sequence[KvSequence],
+        tokens: Array,
+        hidden: Array | None,
+        logits: Logits,
+        images: StepImages | None = None,
+    ) -> Array:
         """Run the layers on one row for each cache, as `RangeContext.run` does."""
         self.prepare(caches, tokens.size)
         seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
-        results = self.context.run(seq_ids, [cache.length for cache in caches], tokens, hidden, logits=logits)
+        results = self.context.run(
+            seq_ids, [cache.length for cache in caches], tokens, hidden, logits=logits, images=images
+        )
         for cache in caches:
             cache.length += tokens.shape[1]
         return results

@@ -318,6 +318,8 @@ def _renumber(metadata: _Metadata, header: GgufHeader, layers: tuple[Layer, ...]
     for key in _LEADING_COUNTS:
         if header.get(key):
             metadata.put(key, sum(each < header.get(key) for each in originals))
+    if originals[0]:  # the first stage has all layers that take an image's features
+        metadata.drop("n_deepstack_layers")
     if sources := metadata.get("attention.kv_source_map"):
         metadata.put("attention.kv_source_map", [originals.index(each) for each in sources])
     if header.get("loop.end") and Layer(header.get("loop.start"), LayerRole.OWN) not in layers:

@@ -13,8 +13,9 @@ few architectures.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -27,9 +28,11 @@ from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.block_codec import BlockCodec
 from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context, ContextSize
 from meshinfer.engine.llama.draft_model import LlamaDraftModel
-from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.layer_range import LayerRange, StepImages
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
+from meshinfer.engine.llama.vision_encoder import MtmdEncoder
+from meshinfer.models.formats.projector import Projector
 from meshinfer.pipeline.prompt_lookup import MOST_GUESSED
 from meshinfer.pipeline.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
@@ -66,10 +69,12 @@ class _Verification:
 class LlamaStage(PipelineStage):
     """The layers of one seat. Its arrays are NumPy's."""
 
-    def __init__(self, layers: LayerRange, load: LoadSeat) -> None:
+    def __init__(self, layers: LayerRange, load: LoadSeat, files_pending: Callable[[], bool] = lambda: False) -> None:
         placement, traits = load.placement, CacheTraits.of(layers)
         self._layers, self._traits, self._chunk_tokens = layers, traits, load.prefill_chunk_tokens
         self._kv_format: KvFormat = placement.kv_format
+        self._files_pending = files_pending
+        self.set_vision(load)
         self._running: dict[int, KvSequence] = {}
         self._verification: _Verification | None = None
         self._accepted: _Verification | None = None
@@ -101,6 +106,7 @@ class LlamaStage(PipelineStage):
         active = self._layers.weight_bytes + self._table.context.buffer_bytes + self.sessions.size_bytes
         active += saved.size_bytes if saved else 0
         active += self.draft.size_bytes if isinstance(self.draft, LlamaDraftModel) else 0
+        active += self.vision.size_bytes if isinstance(self.vision, MtmdEncoder) else 0
         self._peak_bytes = max(self._peak_bytes, active)
         return MemoryReading(active, 0, resident_bytes(), self._peak_bytes)
 
@@ -108,6 +114,19 @@ class LlamaStage(PipelineStage):
         if isinstance(self.draft, LlamaDraftModel):
             self.draft.close()
         self.draft = None
+
+    def set_vision(self, load: LoadSeat) -> None:
+        """Take or drop the vision encoder as an epoch has it, before `resize`."""
+        directory, self._takes_images = Path(load.model_path), load.placement.vision
+        projector = Projector.stored_in(directory) if self._takes_images else None
+        self._bidirectional_tokens = projector.bidirectional_tokens if projector else 0
+        if not self._takes_images:
+            if isinstance(self.vision, MtmdEncoder):
+                self.vision.close()
+            self.vision = None
+        elif self._layers.is_first and self.vision is None:
+            offload = load.placement.seats[load.seat_index].offload
+            self.vision = MtmdEncoder(directory, self._layers, offload, self._files_pending)
 
     def set_kv_format(self, kv_format: KvFormat) -> None:
         """Take the KV format of an epoch, before `resize`. llama.cpp cannot convert the prefix cache, so that is dropped."""
@@ -138,10 +157,11 @@ class LlamaStage(PipelineStage):
         return ContextSize(
             cells=max_rows * context_tokens,
             sequences=min(sequences, MOST_SEQUENCES - has_spare_id),
-            step_tokens=max(self._chunk_tokens, 1 + MOST_GUESSED),
+            step_tokens=max(self._chunk_tokens, 1 + MOST_GUESSED, self._bidirectional_tokens),
             logit_rows=1 + MOST_GUESSED,
             kv_format=self._kv_format,
             has_spare_id=has_spare_id,
+            takes_images=self._takes_images,
         )
 
     def _measure_cache(self) -> None:
@@ -192,7 +212,7 @@ class LlamaStage(PipelineStage):
         if control.has_draft_tokens:
             self._begin_verification(_Verification(control, accepted.before if accepted else None, tokens, hidden))
         logits = "all" if control.has_draft_tokens else "last" if control.samples else "none"
-        results = self._table.run(caches, tokens, hidden, logits)
+        results = self._table.run(caches, tokens, hidden, logits, self._images(row[0] for row in control.rows))
         if self.outputs:
             return (results[:, repeated:],)
         return results[repeated:] if control.has_draft_tokens else results if control.samples else None
@@ -204,14 +224,17 @@ class LlamaStage(PipelineStage):
         if control.samples:
             raise ProtocolError(f"rows {control.rows} in a step that samples", expected="no padding")
         outputs = np.zeros((*tokens.shape, self._layers.output_width), np.float32)
-        for row, (cache, (_, _, count)) in enumerate(zip(caches, control.rows, strict=True)):
+        for row, (cache, (session, _, count)) in enumerate(zip(caches, control.rows, strict=True)):
             part = np.s_[row : row + 1, :count]
-            results = (
-                self._table.run([cache], tokens[part], None if hidden is None else hidden[part], "none") if count else 0
-            )
+            own = None if hidden is None else hidden[part]
+            results = self._table.run([cache], tokens[part], own, "none", self._images([session])) if count else 0
             if self.outputs:
                 outputs[part] = results
         return (outputs,) if self.outputs else None
+
+    def _images(self, sessions: Iterable[int]) -> StepImages | None:
+        by_row = [self.images_of(session) for session in sessions]
+        return StepImages(by_row, self.image_features) if any(by_row) else None
 
     def _cache_of(self, session: int, position: int) -> KvSequence:
         if self._sessions.running(session) is None:
@@ -265,7 +288,7 @@ class LlamaStage(PipelineStage):
             if following and _can_take(following, session, end, accepted.tokens.shape[1]):
                 self._accepted = accepted
             else:
-                self._table.run([cache], accepted.tokens, accepted.hidden, "none")
+                self._table.run([cache], accepted.tokens, accepted.hidden, "none", self._images([session]))
         self._confirm()
         if session in lengths:
             lengths[session] -= count

@@ -139,6 +139,10 @@ class Projector:
         further = sum(name.startswith("v.deepstack.") and name.endswith(".fc2.weight") for name in header.shapes)
         if width not in widths or (kind == "qwen3vl_merger" and further != model.get("n_deepstack_layers", 0)):
             return "belongs to another model"
+        if model.architecture in ("glm4", "glm4moe") and not model.get(
+            "rope.dimension_sections"
+        ):  # llama.cpp would abort
+            return "needs a newer conversion of the model, with M-RoPE"
         return ""
 
     def passes(self, width: int, height: int) -> tuple[int, int]:

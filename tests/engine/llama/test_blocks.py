@@ -23,6 +23,7 @@ from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.images import PromptImage
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import SessionStart, StepControl
 from tests.engine.llama.stage_kit import write_gguf_model
@@ -50,19 +51,29 @@ class Stages:
     """The stages of a model, which are given their steps directly."""
 
     def __init__(
-        self, directory: Path, cuts: Sequence[int] = (), kv_format: KvFormat = "f16", slots: int = 2, context: int = 512
+        self,
+        directory: Path,
+        cuts: Sequence[int] = (),
+        kv_format: KvFormat = "f16",
+        slots: int = 2,
+        context: int = 512,
+        *,
+        vision: bool = False,
     ) -> None:
         count = llama_cuts.layer_count(read_header(directory / "model.gguf"))
         self.ranges = [range(*ends) for ends in itertools.pairwise([0, *cuts, count])]
         seats = tuple(Seat(NodeId(f"node{each.start}"), each.start, each.stop) for each in self.ranges)
         placement = Placement(KIND.model_id, "digest", count, "pipeline", DIRECT, context, slots, seats)
-        load = LoadSeat(str(directory), INSTANCE, 1, replace(placement, kv_cache=kv_format), 0, "127.0.0.1", 64, 0)
-        self.stages = [LlamaStage(load_range(directory, each.start, each.stop), load) for each in self.ranges]
+        load = LoadSeat(
+            str(directory), INSTANCE, 1, replace(placement, kv_cache=kv_format, vision=vision), 0, "127.0.0.1", 64, 0
+        )
+        loaded = [load_range(directory, each.start, each.stop) for each in self.ranges]
+        self.stages, self.models = [LlamaStage(each, load) for each in loaded], [each.model for each in loaded]
         self.lengths: dict[int, int] = {}
 
-    def start(self, session: int, caches: Sequence[Any] = ()) -> None:
+    def start(self, session: int, caches: Sequence[Any] = (), images: Sequence[PromptImage] = ()) -> None:
         self.lengths[session] = caches[0].length if caches else 0
-        start = SessionStart(session, SessionId(str(session)), "origin", 1, 0, 9, (), GREEDY)
+        start = SessionStart(session, SessionId(str(session)), "origin", 1, 0, 9, (), GREEDY, images=tuple(images))
         for stage, cache in itertools.zip_longest(self.stages, caches):
             stage.run(StepControl(started=(start,)), None)
             if cache:
@@ -71,11 +82,19 @@ class Stages:
     def run(self, session: int, tokens: Sequence[int], *, samples: bool = False) -> Any:
         if session not in self.lengths:
             self.start(session)
-        control = StepControl(cache=session, rows=((session, self.lengths[session], len(tokens)),), samples=samples)
-        self.lengths[session] += len(tokens)
+        return self._step({session: tokens}, samples=samples)
+
+    def decode(self, tokens: dict[int, int]) -> Any:
+        """The logits after one more token of each of these sessions."""
+        return self._step({session: [token] for session, token in tokens.items()}, samples=True)
+
+    def _step(self, tokens: dict[int, Sequence[int]], *, samples: bool) -> Any:
+        rows = tuple((session, self.lengths[session], len(ids)) for session, ids in tokens.items())
+        control = StepControl(cache=rows[0][0], rows=rows, samples=samples)
+        self.lengths |= {session: position + count for session, position, count in rows}
         results: Any = ()
         for stage in self.stages:
-            results = stage.forward(control, stage.token_array([tokens]), results)
+            results = stage.forward(control, stage.token_array(list(tokens.values())), results)
         return results
 
     def logits(self, session: int, tokens: Sequence[int]) -> Any:
@@ -97,9 +116,9 @@ class Stages:
                 chain.setdefault(name, []).extend(payloads)
         return chain
 
-    def restore(self, session: int, chain: Payloads) -> None:
+    def restore(self, session: int, chain: Payloads, images: Sequence[PromptImage] = ()) -> None:
         pairs = zip(self.stages, self.ranges, strict=True)
-        self.start(session, [stage.import_blocks(blocks_of(chain, layers)) for stage, layers in pairs])
+        self.start(session, [stage.import_blocks(blocks_of(chain, layers)) for stage, layers in pairs], images)
 
 
 def blocks_of(chain: Payloads, layers: range) -> Iterator[KvBlock]:

@@ -14,7 +14,7 @@ import functools
 import re
 import tempfile
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,12 +46,13 @@ def tiny_model(
     tied: bool = False,
     seed: int = 0,
     chat_template: str = CHAT_TEMPLATE,
+    markers: Sequence[str] = (),
 ) -> Path:
     """Write the model of `RECIPES[name]` to a GGUF file in `directory`, and return its path.
 
     `name` is an architecture, or `architecture+variant`. `keys` replace metadata, without the architecture's prefix; None
     removes a key. `weight_type` is that of the matrices: F32, F16, BF16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1 or MXFP4.
-    With `tied`, the file has no LM head.
+    With `tied`, the file has no LM head. `markers` are further special tokens.
     """
     architecture, recipe = name.partition("+")[0], RECIPES[name]
     layers = layers or recipe.layers
@@ -63,7 +64,7 @@ def tiny_model(
     rare = {each for each in shapes if RARE.search(each) and not re.search(recipe.having, each)}
     while True:
         tensors = {each: _weights(each, shape, metadata, seed) for each, shape in shapes.items() if each not in rare}
-        _write(path, architecture, metadata, tensors, weight_type, chat_template)
+        _write(path, architecture, metadata, tensors, weight_type, chat_template, markers)
         with logged_lines() as lines:
             if model := lc.llama_model_load_from_file(bytes(path), _model_params()):
                 lc.llama_model_free(model)
@@ -193,6 +194,7 @@ def _write(
     tensors: Mapping[str, np.ndarray],
     weight_type: str,
     chat_template: str,
+    markers: Sequence[str] = (),
 ) -> None:
     writer = gguf.GGUFWriter(path, architecture)
     writer.add_name("tiny")  # llama.cpp expects certain tokens if the name has "phi3"
@@ -202,11 +204,12 @@ def _write(
             writer.add_key_value(full, list(value), gguf.GGUFValueType.ARRAY, _TYPES[type(value[0])])
         else:
             writer.add_key_value(full, value, _TYPES[type(value)])
-    tokens, merges = _vocabulary()
+    tokens, merges = (each[: len(each) - len(markers)] for each in _vocabulary())
+    tokens += markers
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("gpt-2")
     writer.add_token_list(tokens)
-    writer.add_token_types([3 if token in SPECIAL_TOKENS else 1 for token in tokens])
+    writer.add_token_types([3 if token in (*SPECIAL_TOKENS, *markers) else 1 for token in tokens])
     writer.add_token_merges(merges)
     writer.add_bos_token_id(0)
     writer.add_eos_token_id(2)

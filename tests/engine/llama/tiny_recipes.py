@@ -251,6 +251,7 @@ RECIPES: dict[str, Recipe] = {
     "zaya1": Recipe(MOE | MHA | {"expert_used_count": 1, "ssm.conv_kernel": 2}),
     "minimax-01": Recipe(MOE | {"full_attention_interval": 3}, 6),
     "qwen3next": Recipe(DELTA_NET | SIZED_MOE, 8, lacking=r"ssm_in\."),
+    "qwen3vl+deepstack": Recipe({"n_deepstack_layers": 2}, 5),
     "qwen35": Recipe(DELTA_NET, 8),
     "qwen35+mtp": Recipe(DELTA_NET | MTP, 8),
     "qwen35moe": Recipe(DELTA_NET | SIZED_MOE, 8),

@@ -1,0 +1,223 @@
+"""The vision encoder of a GGUF model: its projector, run by llama.cpp's mtmd. Implements `engine.interface.VisionEncoder`.
+
+mtmd turns an image into *chunks*: text for the markers, and an image chunk for each pass of the encoder. A pass is one call, which
+takes minutes for a large image on a CPU. So it runs in a thread that is paused after each layer (`_Pass`).
+"""
+
+from __future__ import annotations
+
+import ctypes
+import io
+import threading
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image as Pillow
+
+from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.devices import gpu_handle, model_parameters
+from meshinfer.engine.llama.layer_range import LayerRange, wait_for_tensors
+from meshinfer.engine.llama.library import failure, lc, load_mtmd, logged_lines
+from meshinfer.models.formats.filenames import PROJECTOR
+from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.models.formats.projector import Projector
+from meshinfer.system.cpu import thread_count
+from meshinfer.topology.placement import NO_OFFLOAD, Offload
+from meshinfer.wire.images import Image, ImageLayout, ImageRun
+
+_ATTENTION = frozenset(map(ggml.op_number, ("FLASH_ATTN_EXT", "SOFT_MAX")))
+"""Each layer has one of them."""
+_LONG_SIDE, _MOST_ASPECT_RATIO = 2048, 200
+"""mtmd gives a long, thin strip a whole row of tokens, however many these are. They would exceed the planned memory."""
+_PLACEHOLDER = 0
+"""The token whose per-layer embeddings llama.cpp gives to an image."""
+
+
+class MtmdEncoder:
+    """For the first stage `layers` of the model or part in `directory`. It loads the projector when it is first needed.
+
+    It runs on the last GPU of `offload`, if there is one. `files_pending` is as in `Engine.load`.
+    """
+
+    def __init__(
+        self, directory: Path, layers: LayerRange, offload: Offload, files_pending: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._directory, self._layers, self._offload, self._files_pending = directory, layers, offload, files_pending
+        self._resources = ExitStack()
+        self._mtmd: Any = None
+        self._context = 0
+        self._pass: _Pass | None = None
+        self._on_node = lc.ggml_backend_sched_eval_callback(self._visit)
+        self.size_bytes = 0
+        """Of its weights, once they are loaded."""
+
+    def close(self) -> None:
+        if self._pass:
+            self._pass.cancel()
+        self._resources.close()
+        self._context = self.size_bytes = 0
+
+    def layout(self, width: int, height: int) -> ImageLayout:
+        ids, runs = list[int](), list[ImageRun]()
+        with self._chunks(width, height, None) as chunks:
+            for chunk in chunks:
+                if self._is_image(chunk):
+                    runs.append(self._run_of(chunk, len(ids)))
+                    ids += [_PLACEHOLDER] * runs[-1].tokens
+                else:
+                    count = ctypes.c_size_t()
+                    ids += self._mtmd.mtmd_input_chunk_get_tokens_text(chunk, ctypes.byref(count))[: count.value]
+        if not runs or not all(run.tokens for run in runs):
+            raise _unusable_size(width, height)
+        if min(ids) < 0:
+            raise BadInput("the model's vocabulary lacks the markers of its projector", do="pull another repository")
+        return ImageLayout(tuple(ids), tuple(runs))
+
+    def encode(self, image: Image) -> Generator[None, None, NDArray[np.float32]]:
+        with self._chunks(image.width, image.height, _pixels(image)) as chunks:
+            mtmd, passes = self._mtmd, list(filter(self._is_image, chunks))
+            counts: list[int] = [mtmd.mtmd_input_chunk_get_n_tokens(chunk) for chunk in passes]
+            features = np.empty((sum(counts), lc.llama_model_n_embd_inp(self._layers.model)), np.float32)
+            for chunk, rows in zip(passes, np.split(features, np.cumsum(counts[:-1], dtype=int)), strict=True):
+                yield
+                self._pass = running = _Pass(lambda chunk=chunk: mtmd.mtmd_encode_chunk(self._context, chunk))
+                try:
+                    while running.advance():
+                        yield
+                finally:
+                    running.cancel()
+                if running.code:
+                    raise failure(f"llama.cpp cannot encode an image of {image.width} × {image.height} pixels")
+                ctypes.memmove(rows.ctypes.data, mtmd.mtmd_get_output_embd(self._context), rows.nbytes)
+        return features
+
+    def _visit(self, node: int, is_question: bool, _user_data: object) -> bool:
+        """llama.cpp asks for each node whether to stop after it, and there whether to go on."""
+        if is_question:
+            return ggml.GgmlTensor.from_address(node).op in _ATTENTION
+        return self._pass is None or self._pass.pause()
+
+    def _is_image(self, chunk: int) -> bool:
+        return self._mtmd.mtmd_input_chunk_get_type(chunk) == self._mtmd.MTMD_INPUT_CHUNK_TYPE_IMAGE
+
+    def _run_of(self, chunk: int, start: int) -> ImageRun:
+        mtmd, columns = self._mtmd, 0
+        tokens: int = mtmd.mtmd_input_chunk_get_n_tokens(chunk)
+        if tokens and mtmd.mtmd_decode_use_mrope(self._context):
+            grid = mtmd.mtmd_input_chunk_get_tokens_image(chunk)
+            columns = mtmd.mtmd_image_tokens_get_decoder_pos(grid, 0, tokens - 1).x + 1
+        run = ImageRun(start, tokens, _PLACEHOLDER, columns, mtmd.mtmd_decode_use_non_causal(self._context, chunk))
+        if run.rope_positions != mtmd.mtmd_input_chunk_get_n_pos(chunk):
+            raise BadInput("this model's projector places images in a way that meshinfer does not support")
+        return run
+
+    @contextmanager
+    def _chunks(self, width: int, height: int, pixels: bytes | None) -> Generator[list[int]]:
+        """Without `pixels`, the chunks have only their sizes."""
+        if max(width, height) > max(_LONG_SIDE, _MOST_ASPECT_RATIO * min(width, height)):
+            raise _unusable_size(width, height)
+        self._load()
+        mtmd = self._mtmd
+        with ExitStack() as stack:
+            bitmap = mtmd.mtmd_bitmap_init(
+                width, height, ctypes.cast(ctypes.c_char_p(pixels), ctypes.POINTER(ctypes.c_uint8))
+            )
+            stack.callback(mtmd.mtmd_bitmap_free, bitmap)
+            chunks = mtmd.mtmd_input_chunks_init()
+            stack.callback(mtmd.mtmd_input_chunks_free, chunks)
+            marker = mtmd.mtmd_default_marker()
+            text = mtmd.mtmd_input_text(marker, len(marker), False, True)
+            if mtmd.mtmd_tokenize(self._context, chunks, ctypes.byref(text), (ctypes.c_void_p * 1)(bitmap), 1):
+                raise _unusable_size(width, height)
+            yield [mtmd.mtmd_input_chunks_get(chunks, index) for index in range(mtmd.mtmd_input_chunks_size(chunks))]
+
+    def _load(self) -> None:
+        if self._context:
+            return
+        self._mtmd = mtmd = load_mtmd()
+        if (projector := Projector.stored_in(self._directory)) is None:
+            raise CorruptModel(f"{self._directory} has no image projector", do="pull the model again")
+        wait_for_tensors(list(projector.header.tensors.values()), self._directory, self._files_pending)
+        parameters = mtmd.mtmd_context_params_default()
+        parameters.use_gpu = bool(self._offload.gpus)
+        parameters.device = gpu_handle(self._offload.gpus[-1].device_id) if self._offload.gpus else None
+        parameters.n_threads, parameters.cb_eval = thread_count(), self._on_node
+        parameters.print_timings = parameters.warmup = False
+        with ExitStack() as resources, logged_lines():
+            file = str(self._directory / PROJECTOR).encode()
+            if not (context := mtmd.mtmd_init_from_file(file, self._text_model(resources), parameters)):
+                raise failure("llama.cpp cannot load the image projector", CorruptModel)
+            resources.callback(mtmd.mtmd_free, context)
+            self._context, self._resources = context, resources.pop_all()
+        self.size_bytes = projector.header.tensor_bytes()
+
+    def _text_model(self, resources: ExitStack) -> int:
+        """Mtmd reads a model's tokenizer, width and kind of RoPE. A slice has no tokenizer, and `vocab_only` lacks the others."""
+        if lc.llama_vocab_type(lc.llama_model_get_vocab(self._layers.model)) != lc.LLAMA_VOCAB_TYPE_NONE:
+            return self._layers.model
+        parameters = model_parameters(NO_OFFLOAD, 0)
+        parameters.no_alloc = True
+        parameters.load_mode, parameters.lazy_mode = lc.LLAMA_LOAD_MODE_NONE, lc.LLAMA_LAZY_MODE_OFF
+        if not (model := lc.llama_model_load_from_file(str(stored_gguf(self._directory)[0]).encode(), parameters)):
+            raise failure("llama.cpp cannot load the model's tokenizer", CorruptModel)
+        resources.callback(lambda: (parameters, lc.llama_model_free(model)))
+        if lc.llama_model_n_embd_inp(model) != lc.llama_model_n_embd_inp(self._layers.model):
+            raise MeshinferError("the first stage lacks layers that take an image's features")
+        return model
+
+
+class _Pass:
+    """A call in a thread of its own, which computes only while `advance` waits for it."""
+
+    def __init__(self, call: Callable[[], int]) -> None:
+        self.code = -1
+        """What the call has returned."""
+        self._call, self._is_cancelled, self._has_ended = call, False, False
+        self._turns, self._pauses = SimpleQueue[None](), SimpleQueue[None]()
+        threading.Thread(target=self._work, name="vision encoder", daemon=True).start()
+
+    def _work(self) -> None:
+        self._turns.get()
+        try:
+            self.code = self._call()
+        finally:
+            self._has_ended = True
+            self._pauses.put(None)
+
+    def pause(self) -> bool:
+        """Wait for the next `advance`, in the call's thread. Returns whether to go on."""
+        self._pauses.put(None)
+        self._turns.get()
+        return not self._is_cancelled
+
+    def advance(self) -> bool:
+        """Compute up to the next pause. Returns False if the call has ended."""
+        if not self._has_ended:
+            self._turns.put(None)
+            self._pauses.get()
+        return not self._has_ended
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        while self.advance():
+            pass
+
+
+def _unusable_size(width: int, height: int) -> BadInput:
+    return BadInput(f"this model takes no image of {width} × {height} pixels", do="crop or scale it")
+
+
+def _pixels(image: Image) -> bytes:
+    try:
+        with Pillow.open(io.BytesIO(image.data), formats=("PNG", "JPEG")) as file:
+            if file.size == (image.width, image.height):
+                return file.convert("RGB").tobytes()
+    except (OSError, ValueError, SyntaxError, Pillow.DecompressionBombError) as error:
+        raise BadInput(f"an image cannot be decoded: {error}") from error
+    raise BadInput(f"an image does not have its stated size of {image.width} × {image.height} pixels")
