@@ -15,7 +15,7 @@ from tests.e2e.vision_mesh import data_url, picture, question_about, reference, 
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-QUESTION = "What color is the shape in this picture?"
+QUESTION = "What color is it?"
 TOKENS = 16
 
 

@@ -91,8 +91,11 @@ async def _get_from(address: str, url: httpx.URL, trusted: ssl.SSLContext, max_b
         if not response.is_success:
             raise BadInput(f"cannot be fetched: {url.host} responds with status {response.status_code}", do=_DO)
         file = bytearray()
-        async for chunk in response.aiter_raw():
-            file += chunk
-            if len(file) > max_bytes:
-                raise BadInput(f"has more than {format_bytes(max_bytes)}", do="use a smaller image")
+        with trio.CancelScope() as reading:
+            async for chunk in response.aiter_raw():
+                file += chunk
+                if len(file) > max_bytes:
+                    reading.cancel()  # unlike `break`, this ends httpx's generators
+        if len(file) > max_bytes:
+            raise BadInput(f"has more than {format_bytes(max_bytes)}", do="use a smaller image")
         return bytes(file)
