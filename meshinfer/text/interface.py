@@ -20,6 +20,9 @@ _MARKER_TOKENS = 16
 MAX_BIASED_TOKENS = 1024
 """The limit of `wire.records.Sampling`."""
 
+EncodedInput = tuple[tuple[int, ...], int, int]
+"""The fields of `wire.embeddings.EmbedderInput`, and the number of tokens before truncation."""
+
 
 class TextSide:
     """A model's text processing. Thread-safe."""
@@ -91,6 +94,29 @@ class TextSide:
         Raises:
             PromptTooLong: it certainly has more than `most_tokens`.
         """
+        raise NotImplementedError
+
+    def encode_inputs(
+        self, inputs: Sequence[str | Sequence[int]], max_tokens: int, role: str = ""
+    ) -> Sequence[EncodedInput]:
+        """Texts or token ids for an embedding model, with its special tokens, truncated to `max_tokens`.
+
+        `role`: `query` or `document` selects the model's prompt for these; empty: its default prompt.
+
+        Raises:
+            BadInput: the special tokens alone fill `max_tokens`.
+        """
+        raise NotImplementedError
+
+    def encode_pairs(
+        self,
+        query: str,
+        documents: Sequence[str],
+        max_tokens: int,
+        instruction: str = "",
+        document_tokens: int | None = None,
+    ) -> Sequence[EncodedInput]:
+        """As `encode_inputs`, for a reranker: the query with each document, of which at most `document_tokens` count."""
         raise NotImplementedError
 
     def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:

@@ -41,6 +41,7 @@ from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.text.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.conversation import for_template
 from meshinfer.text.deepseek_template import deepseek_template
+from meshinfer.text.embedder_inputs import InputEncoder
 from meshinfer.text.encoding import ANCHOR, refuse_too_long
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.gguf.files import BEGINS_CHATS, NEEDS_LLAMA
@@ -48,7 +49,7 @@ from meshinfer.text.gguf.llama_tokenizer import LlamaTokenizer
 from meshinfer.text.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.images import ImageTemplate, image_indexes
 from meshinfer.text.infill import infill_form, infill_ids, stop_names
-from meshinfer.text.interface import MAX_BIASED_TOKENS, TextSide
+from meshinfer.text.interface import MAX_BIASED_TOKENS, EncodedInput, TextSide
 from meshinfer.text.markers import reasoning_markers, structural_markers
 from meshinfer.text.mlx_lm_files import (
     TokenizerFacts,
@@ -87,12 +88,13 @@ class TextModel(TextSide):
         call_parser: str | None = None,
         usual_sampling: Mapping[str, Any] | None = None,
         begins_chats: bool = False,
+        directory: Path | None = None,
     ) -> None:
         """`tokenizer` is modified, so it must not be used elsewhere. See `load` for the other arguments.
 
         `tool_template` replaces `template` for conversations with tools. `call_parser` names mlx-lm's parser for the
         model's tool calls; None: it is recognised by the template and the vocabulary. `begins_chats`: a conversation
-        begins with the same token as any text, also if the template does not write it.
+        begins with the same token as any text, also if the template does not write it. `directory` has an embedder's settings.
         """
         if not isinstance(tokenizer, LlamaTokenizer):
             self._tokenizer = GuardedTokenizer(tokenizer, named_tokens, secret)
@@ -115,7 +117,7 @@ class TextModel(TextSide):
         self._secret = secret
         self._image_turns = lru_cache(maxsize=2)(self._turns_with_images)
         self._call_parser = call_parser
-        self._begins_chats = begins_chats
+        self._begins_chats, self._directory = begins_chats, directory
         self._special_text = self._tokenizer.special_text
         self._secret_names = self._tokenizer.secret_names
         self._special_words = WordFinder(self._secret_names)
@@ -163,6 +165,7 @@ class TextModel(TextSide):
             call_parser=parser,
             usual_sampling=_usual_sampling(generation_config) | _suppression(generation_config, llama),
             begins_chats=tokenizer_config.get(BEGINS_CHATS) is True,
+            directory=directory,
         )
 
     @cached_property
@@ -303,6 +306,16 @@ class TextModel(TextSide):
             return self.encode_answer(text)
 
         return self._start + infill_ids(infill_form(vocabulary), prefix, suffix, vocabulary.__getitem__, encode_part)
+
+    @cached_property
+    def _inputs(self) -> InputEncoder:
+        return InputEncoder(self._tokenizer, self._directory)
+
+    def encode_inputs(self, *arguments: Any, **options: Any) -> Sequence[EncodedInput]:
+        return self._inputs.encode_inputs(*arguments, **options)
+
+    def encode_pairs(self, *arguments: Any, **options: Any) -> Sequence[EncodedInput]:
+        return self._inputs.encode_pairs(*arguments, **options)
 
     def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
         return self._cached_breaker_bits(breakers)

@@ -11,6 +11,7 @@ import logging
 import queue
 import threading
 import weakref
+from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from meshinfer.system.processes import SOCKET_ARGUMENT, MessageSocket, module_co
 from meshinfer.text.detokenizer import TokenBytes
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.files import tokenizer_time
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import EncodedInput, TextSide
 from meshinfer.text.tool_calls.formats import CallFormat
 from meshinfer.wire.large_values import STEP_BYTES, pack_in_steps, receive_value, send_packed
 
@@ -118,6 +119,12 @@ class TextProcess(TextSide):
 
     def encode_infill(self, prefix: str, suffix: str, *, most_tokens: int | None = None) -> tuple[int, ...]:
         return self._ask("encode_infill", prefix, suffix, most_tokens=most_tokens)
+
+    def encode_inputs(self, *arguments: Any, **options: Any) -> Sequence[EncodedInput]:
+        return self._ask("encode_inputs", *arguments, **options)
+
+    def encode_pairs(self, *arguments: Any, **options: Any) -> Sequence[EncodedInput]:
+        return self._ask("encode_pairs", *arguments, **options)
 
     def breaker_bits(self, breakers: tuple[str, ...]) -> bytes:
         return self._ask("breaker_bits", breakers)

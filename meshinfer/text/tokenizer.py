@@ -10,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +66,12 @@ class GuardedTokenizer:
     def encode(self, text: str, *, add_special: bool = False) -> list[int]:
         """The token ids of `text`. `add_special`: with the tokens that the model expects around a text."""
         return [self._real_ids.get(each, each) for each in encode(self._tokenizer, text, add_special=add_special)]
+
+    def encode_batch(self, texts: Sequence[str]) -> list[list[int]]:
+        """As `encode` for each text, on all cores."""
+        real, encodings = self._real_ids, self._tokenizer.encode_batch_fast(list(texts), add_special_tokens=False)
+        lists = (encoding.ids for encoding in encodings)
+        return [ids if real.keys().isdisjoint(ids) else [real.get(each, each) for each in ids] for ids in lists]
 
 
 def _mark_special(tokenizer: Tokenizer, named_tokens: Mapping[str, str]) -> dict[int, AddedToken]:

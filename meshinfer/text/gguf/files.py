@@ -23,7 +23,7 @@ from meshinfer.models.formats.gguf import SCALAR_FORMATS, GgufHeader, GgufValueT
 from meshinfer.system.files import sync
 from meshinfer.text.encoding import without_lone_surrogates
 from meshinfer.text.gguf.templates import chat_templates
-from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, tokenizer_of
+from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_encoder, tokenizer_of
 from meshinfer.text.harmony import MESSAGE_ENDS
 
 NEEDS_LLAMA = "needs_llama"
@@ -83,7 +83,7 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
         "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
         "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
     }
-    if not converted or not (for_mlx_lm or _aborts_llama(metadata)):
+    if not converted or not (for_mlx_lm or is_encoder(metadata) or _aborts_llama(metadata)):
         files[GGUF_VOCABULARY] = _vocabulary_file(header)
     for name, content in files.items():
         (directory / name).write_bytes(content)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, pairwise
 from pathlib import Path
@@ -87,6 +87,9 @@ class LlamaTokenizer:
     def encode(self, text: str, *, add_special: bool = False) -> list[int]:
         ids = self._ids_of(text) if len(text) <= _SHALLOW_CHARS else with_deep_stack(partial(self._ids_of, text))
         return [*self._before, *ids, *self._after] if add_special else ids
+
+    def encode_batch(self, texts: Sequence[str]) -> list[list[int]]:
+        return with_deep_stack(lambda: [self._ids_of(text) for text in texts])
 
     def _ids_of(self, text: str) -> list[int]:
         ids: list[int] = []

@@ -4,6 +4,8 @@
 |------------------------|--------------------------------|----------------------------------------|
 | gpt2                   | listed                         | bytes as letters, split by a regex     |
 | llama (sentencepiece)  | follow from the tokens' scores | `▁` for spaces, bytes as tokens `<0x…>`|
+| bert (WordPiece)       | none                           | `▁` at the start of a word, for no `##` |
+| t5 (Unigram)           | none                           | `▁` for spaces, a table that normalises |
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 
 CONTROL_TOKEN = 3
 """Has no text in an answer, and cannot be written by users."""
-_NORMAL_TOKEN, _BYTE_TOKEN = 1, 6
+_NORMAL_TOKEN, _UNKNOWN_TOKEN, _BYTE_TOKEN = 1, 2, 6
 USER_TOKEN = 4
 """Never split, but text like any other: `<think>`, or a row of spaces."""
 
@@ -58,6 +60,8 @@ _PRE_TOKENIZERS: dict[str, Callable[[], Any]] = {
         pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
     ]),
     "gpt-2": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
+    "modern-bert": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
+    "roberta-bpe": lambda: pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True),
     "llama-bpe": _LLAMA_3,
     "llama3": _LLAMA_3,
     "llama-v3": _LLAMA_3,
@@ -85,10 +89,17 @@ def own_words(metadata: Mapping[str, Any]) -> dict[str, int]:
     }
 
 
+def is_encoder(metadata: Mapping[str, Any]) -> bool:
+    """Whether it is the WordPiece or Unigram tokenizer of a BERT. Its conversion is faster than llama.cpp, and is always used."""
+    is_bert = "bert" in str(metadata.get("general.architecture"))
+    return is_bert and metadata.get("tokenizer.ggml.model") in ("bert", "t5")
+
+
 def is_convertible(metadata: Mapping[str, Any]) -> bool:
     """Whether `tokenizer_of` knows this type of tokenizer."""
     kind = metadata.get("tokenizer.ggml.model")
-    return kind == "llama" or (kind == "gpt2" and str(metadata.get("tokenizer.ggml.pre")) in _PRE_TOKENIZERS)
+    is_known_bpe = kind == "gpt2" and str(metadata.get("tokenizer.ggml.pre")) in _PRE_TOKENIZERS
+    return is_known_bpe or kind == "llama" or is_encoder(metadata)
 
 
 def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
@@ -108,6 +119,8 @@ def tokenizer_of(metadata: Mapping[str, Any]) -> Tokenizer:
         )
     texts = cast("list[str]", _list_of(metadata, "tokens", str))
     kinds = cast("list[int]", metadata.get("tokenizer.ggml.token_type", []))
+    if is_encoder(metadata):
+        return _wordpiece(metadata, texts, kinds) if kind == "bert" else _unigram(metadata, texts, kinds)
     tokenizer = _sentencepiece(metadata, texts, kinds) if is_sentencepiece else _byte_level(metadata, texts, str(cut))
     strips = re.search(r"phi-?3", str(metadata.get("general.name")), re.IGNORECASE) is not None
     tokenizer.add_tokens([
@@ -130,7 +143,7 @@ def _byte_level(metadata: Mapping[str, Any], texts: Sequence[str], cut: str) -> 
             ignore_merges=cut in _LIKE_LLAMA_3,
         )
     )
-    if cut in _LIKE_QWEN_2:
+    if cut in (*_LIKE_QWEN_2, "modern-bert"):
         tokenizer.normalizer = normalizers.NFC()
     tokenizer.pre_tokenizer = _PRE_TOKENIZERS[cut]()
     tokenizer.decoder = decoders.ByteLevel()
@@ -157,6 +170,47 @@ def _sentencepiece(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Seq
     tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), to_marks]) if has_space else to_marks
     steps: list[Any] = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()]
     tokenizer.decoder = decoders.Sequence([*steps, *([decoders.Strip(" ", 1, 0)] if has_space else [])])
+    return tokenizer
+
+
+def _wordpiece(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[int]) -> Tokenizer:
+    ids = {"bos": 101, "seperator": 102, "unknown": 100}  # llama.cpp's defaults, and its spelling
+    ids["bos"] = metadata.get("tokenizer.ggml.cls_token_id", ids["bos"])
+    ids = {name: metadata.get(f"tokenizer.ggml.{name}_token_id", default) for name, default in ids.items()}
+    special = {*ids.values(), *(index for index, kind in enumerate(kinds) if kind in (CONTROL_TOKEN, _UNKNOWN_TOKEN))}
+    # Older files leave all tokens in brackets as they are.
+    words = [
+        text[1:] if text.startswith("▁") else text if index in special or re.fullmatch(r"\[.+\]", text) else f"##{text}"
+        for index, text in enumerate(texts)
+    ]
+    vocabulary = {word: index for index, word in enumerate(words)}
+    tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=words[ids["unknown"]]))
+    is_lower_case = metadata.get("tokenizer.ggml.normalizer.lowercase", "A" not in vocabulary)
+    strips_accents = metadata.get("tokenizer.ggml.normalizer.strip_accents")
+    tokenizer.normalizer = normalizers.BertNormalizer(lowercase=is_lower_case, strip_accents=strips_accents)
+    tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
+    tokenizer.decoder = decoders.WordPiece()
+    tokenizer.add_special_tokens([AddedToken(words[index], normalized=False) for index in sorted(special)])
+    ends = {"tokenizer.ggml.bos_token_id": ids["bos"], "tokenizer.ggml.eos_token_id": ids["seperator"]}
+    _add_ends(tokenizer, ends, words, begins=True, ends=True)
+    return tokenizer
+
+
+def _unigram(metadata: Mapping[str, Any], texts: Sequence[str], kinds: Sequence[int]) -> Tokenizer:
+    scored = list(zip(texts, _list_of(metadata, "scores", float), strict=True))
+    tokenizer = Tokenizer(models.Unigram(scored, metadata.get("tokenizer.ggml.unknown_token_id", 2), False))
+    if table := metadata.get("tokenizer.ggml.precompiled_charsmap"):
+        tokenizer.normalizer = normalizers.Precompiled(bytes(byte & 0xFF for byte in table))
+    scheme = "always" if metadata.get("tokenizer.ggml.add_space_prefix", True) else "never"
+    steps: list[Any] = [pre_tokenizers.Metaspace(prepend_scheme=scheme)]
+    if scheme == "always" and metadata.get("tokenizer.ggml.remove_extra_whitespaces"):
+        steps.insert(0, pre_tokenizers.WhitespaceSplit())
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps)
+    tokenizer.decoder = decoders.Metaspace(prepend_scheme=scheme)
+    special = (text for text, kind in zip(texts, kinds, strict=False) if kind in (CONTROL_TOKEN, _UNKNOWN_TOKEN))
+    tokenizer.add_special_tokens([AddedToken(text, normalized=False) for text in special])
+    begins = metadata.get("tokenizer.ggml.add_bos_token", texts[0] == "<s>")
+    _add_ends(tokenizer, metadata, texts, begins=begins, ends=metadata.get("tokenizer.ggml.add_eos_token", True))
     return tokenizer
 
 
