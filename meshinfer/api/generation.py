@@ -22,6 +22,7 @@ from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_idle
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
+from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
 from meshinfer.api.images.parts import sources_in, without_images
 from meshinfer.api.images.reader import ImageReader
@@ -175,6 +176,8 @@ class Generation:
     async def _prepare(self, images: LaidOutImages) -> PreparedSessions:
         ask = self.ask
         card = await self._backend.model_card(ask.model_id)
+        if not ask.unload:  # `ollama stop` asks for it in this way
+            require_language_model(card)
         model = await self._library.get(await self._backend.text_directory(ask.model_id))
         seed = self._random_bits(63) if ask.seed is None else ask.seed
         usable = await self._backend.usable_context(ask.model_id)

@@ -16,11 +16,12 @@ from starlette.routing import Route
 from meshinfer.api.admin.bench import adapt_bench
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.models import take_found_model
-from meshinfer.api.admin.recent_requests import RecentRequests, client_name
+from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.dialect import Adapter, RequestFacts
+from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.errors import NotFound
 from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.images.reader import ImageReader
@@ -32,7 +33,7 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.request_fields import allows_storing
 from meshinfer.api.response import GenerationResponse
 from meshinfer.api.tokenize import TokenisingApi
-from meshinfer.base.ids import SessionId, digest_hex
+from meshinfer.base.ids import SessionId
 from meshinfer.config import Settings
 from meshinfer.text.library import TextLibrary
 
@@ -56,7 +57,7 @@ ADAPTERS: Mapping[str, Adapter] = {
 
 
 class InferenceApi:
-    """The endpoints of `ADAPTERS`, OpenAI's stored Responses, tokenization, and POST /v1/cancel/{id}."""
+    """The endpoints of `ADAPTERS`, OpenAI's stored Responses, tokenization, embeddings, and POST /v1/cancel/{id}."""
 
     def __init__(
         self,
@@ -71,6 +72,7 @@ class InferenceApi:
         self._library = library or TextLibrary()
         self._in_flight = InFlight(settings.request_queue_limit, recent)
         self._responses = ResponsesApi()
+        self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
 
     def routes(self) -> list[Route]:
@@ -79,6 +81,7 @@ class InferenceApi:
         return [
             *generating,
             *self._responses.routes(),
+            *self._embeddings.routes(),
             *TokenisingApi(self._backend, self._settings, self._library).routes(),
             Route("/v1/cancel/{request_id}", self._cancel, methods=["POST"]),
         ]
@@ -110,8 +113,7 @@ class InferenceApi:
             generation.progress.route = request.url.path
             program = request.headers.get("user-agent", "")
             generation.progress.client = client_name(program)
-            address = request.client.host if request.client else ""
-            generation.client = digest_hex(address.encode(), program.encode(), length_bytes=8)
+            generation.client = client_key(request)
             # Codex recognises a full context only in `response.failed`; other clients expect the status.
             is_codex = path == "/v1/responses" and "codex" in f"{program} {request.headers.get('originator')}".lower()
             return GenerationResponse(

@@ -14,6 +14,7 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry
+from meshinfer.api.embeddings.tasks import CAPABILITIES
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
@@ -50,6 +51,8 @@ async def facts_in_time(
 
 def card_capabilities(card: ModelCard) -> list[str]:
     """What a model can do according to its card, in Ollama's words."""
+    if card.embedder:
+        return [CAPABILITIES[card.embedder.task]]
     return ["completion", "vision"] if card.vision else ["completion"]
 
 

@@ -30,7 +30,9 @@ from meshinfer.base.errors import MeshinferError
 
 _Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
 
-_WITHOUT_VERSION = frozenset(("/chat/completions", "/completions", "/messages", "/messages/count_tokens", "/responses"))
+_WITHOUT_VERSION = frozenset(
+    ("/chat/completions", "/completions", "/messages", "/messages/count_tokens", "/responses", "/embeddings", "/rerank")
+)
 
 
 _PREFIXES = frozenset(("v1", "api"))
@@ -79,8 +81,10 @@ def corrected(path: str) -> str:
     while len(parts) > 1 and _PREFIXES.issuperset(parts[:2]):
         parts.pop(0)
     clean = "/" + "/".join(parts)
-    if clean in ("/v1/tokenize", "/v1/detokenize"):
+    if clean in ("/v1/tokenize", "/v1/detokenize", "/v1/v2/rerank"):
         return clean.removeprefix("/v1")
+    if clean in ("/reranking", "/v1/reranking"):  # llama.cpp's other names
+        return "/v1/rerank"
     return f"/v1{clean}" if clean in _WITHOUT_VERSION else clean
 
 

@@ -26,8 +26,6 @@ from meshinfer.config import Settings
 from meshinfer_testing.backend import FakeBackend
 from tests.api.api_server import ASK, MODEL, running
 
-EMBEDDINGS = {"/api/embed", "/api/embeddings", "/v1/embeddings"}
-"""Always refused."""
 RELEASED_SCHEMAS = {
     "anthropic_request": "AnthropicMessage Format MessagesBody OutputConfig Thinking TokenCount ToolChoice",
     "bench": "BenchBody BenchResult",
@@ -93,7 +91,7 @@ def test_released_schemas_keep_their_names(routes: list[Route]) -> None:
 def test_each_route_that_reads_json_describes_its_body(routes: list[Route]) -> None:
     paths = document(routes, needs_key=False)["paths"]
     without = {path for path, methods in paths.items() if "post" in methods and "requestBody" not in methods["post"]}
-    assert without == {"/v1/cancel/{request_id}", "/invitation", "/page/sign-out", *EMBEDDINGS}
+    assert without == {"/v1/cancel/{request_id}", "/invitation", "/page/sign-out"}
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/api/chat", "/instance"])

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import trio
+from starlette.requests import Request
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import NodeId
+from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
 
 KEPT_REQUESTS = 50
@@ -30,7 +31,7 @@ class RequestProgress:
     state: Literal["running", "complete", "failed", "cancelled"] = "running"
     error_code: str = ""
     phase: str = "planning"
-    """As in `wire.requests.Waiting`, or `answering` once tokens arrive."""
+    """As in `wire.requests.Waiting`, or `answering` once tokens arrive, or `embedding`."""
     phase_done: float = 0.0
     """Completed fraction of the phase."""
     prompt_tokens: int = 0
@@ -115,3 +116,9 @@ class RecentRequests:
 def client_name(user_agent: str) -> str:
     """A short name for the program with this User-Agent header."""
     return "browser" if user_agent.startswith("Mozilla/") else user_agent.partition(" ")[0][:40]
+
+
+def client_key(request: Request) -> str:
+    """Identifies the client program, for fair queueing."""
+    address = request.client.host if request.client else ""
+    return digest_hex(address.encode(), request.headers.get("user-agent", "").encode(), length_bytes=8)

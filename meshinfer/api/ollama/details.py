@@ -57,6 +57,8 @@ def model_info(card: ModelCard, context_tokens: int) -> dict[str, Any]:
 def capabilities(template: str, *, can_infill: bool = False, of_card: Sequence[str] = ("completion",)) -> list[str]:
     """The capabilities of a model with this chat template. An empty template indicates a base model."""
     found = list(of_card)
+    if "completion" not in found:  # an embedder may have the template of the model that it was made from
+        return found
     if re.search(r"\btools\b", template):
         found.append("tools")
     if can_infill:

@@ -30,7 +30,6 @@ from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.api.spec.endpoints import JSON, LINES
-from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import not_in_mesh
@@ -59,7 +58,7 @@ class _PullBody(_NamedModel):
 
 
 class OllamaModelsApi(Endpoints):
-    """Everything below `/api` except chat and generate."""
+    """Everything below `/api` except chat, generate and embeddings."""
 
     def __init__(self, backend: Backend, settings: Settings, started: int) -> None:
         """`started` is Unix time in seconds. It is used as date of the models, which is unknown."""
@@ -151,15 +150,6 @@ class OllamaModelsApi(Endpoints):
         held = [entry.model_id for entry in self._backend.models()]
         await delete_model(self._backend, model_id_of(mesh_name(name, held), held))
         return Response()
-
-    @route("POST", "/api/embed", "/api/embeddings", "/v1/embeddings")
-    async def _embed(self, request: Request) -> Response:
-        """Always fails: embeddings are not supported."""
-        del request
-        raise BadInput(
-            "embeddings are not supported: meshinfer only generates text",
-            do="use another server for embeddings; most programs have a separate setting for it",
-        )
 
     async def _cards(self, model_ids: set[ModelId]) -> dict[ModelId, tuple[ModelCard, int]]:
         """The model cards that arrive in time, each with the usable context."""

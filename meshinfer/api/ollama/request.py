@@ -238,7 +238,7 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
 
 
 def _without_prompt(body: OllamaBody) -> OllamaRequest:
-    frees = _keep_alive_seconds(body.keep_alive) == 0
+    frees = parse_keep_alive(body.keep_alive) == 0
     # Any prompt works: loading ends with the first token, and unloading needs none.
     ask = replace(_common(body, None), answer_format=None, prompts=((0,),), max_new_tokens=1)
     if frees:
@@ -246,7 +246,8 @@ def _without_prompt(body: OllamaBody) -> OllamaRequest:
     return OllamaRequest(body, "load", ask)
 
 
-def _keep_alive_seconds(given: Any) -> float | None:
+def parse_keep_alive(given: Any) -> float | None:
+    """The field `keep_alive` in seconds; None if it is not given."""
     if given is None or given == "":
         return None
     text = str(given).strip()
@@ -274,7 +275,7 @@ def _common(body: OllamaBody, tools: Tools | None) -> GenerationInput:
         sampling={**DEFAULT_SAMPLING, **without_nulls(given)},
         tools=tools,
         answer_format=_answer_format(body.format),
-        keep_alive_seconds=_keep_alive_seconds(body.keep_alive),
+        keep_alive_seconds=parse_keep_alive(body.keep_alive),
         truncates=body.truncate,
     )
     ask = with_sampling(ask, options)

@@ -142,7 +142,7 @@ def _tag(path: str) -> str:
     if path == "/" or path.startswith("/page/"):
         return "page"
     protocol = protocol_of(path).name
-    return protocol if protocol != "OpenAI" or path.startswith("/v1/") else "mesh"
+    return protocol if protocol != "OpenAI" or path.startswith(("/v1/", "/v2/")) else "mesh"
 
 
 class DescribingApi(Endpoints):

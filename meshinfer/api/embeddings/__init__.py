@@ -1,0 +1,1 @@
+"""Embeddings and reranking, in the protocols of OpenAI, Ollama, and Jina or Cohere."""

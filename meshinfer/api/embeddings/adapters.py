@@ -1,0 +1,300 @@
+"""The bodies and responses of the routes for embeddings and reranking. Pure; call the adapters in a thread.
+
+| route             | too long an input    | vectors                                               |
+|-------------------|----------------------|-------------------------------------------------------|
+| `/v1/embeddings`  | 400                  | as the model's files say; normalised after `dimensions` |
+| `/api/embed`      | truncated by default | normalised                                            |
+| `/api/embeddings` | truncated            | as the model's files say                              |
+| `/v1/rerank`      | truncated            | a score from 0 to 1                                   |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, Literal, NotRequired, TypeVar
+
+from pydantic import Field, WithJsonSchema
+from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
+
+from meshinfer.api.embeddings.job import MAX_INPUTS, Embedded, EmbeddingInput
+from meshinfer.api.embeddings.vectors import as_base64, object_with_list, sigmoid, vectors_of
+from meshinfer.api.errors import BadParameter
+from meshinfer.api.ollama.request import parse_keep_alive
+from meshinfer.api.request_fields import (
+    Int,
+    ModelName,
+    TokenLimit,
+    Tolerant,
+    positive_limit,
+    refuse_misspelt,
+    without_nulls,
+)
+from meshinfer.api.spec.endpoints import described
+from meshinfer.api.sse import to_json
+from meshinfer.api.validation import validated, what_is
+
+Writer = Callable[[Embedded, str, str], Iterator[bytes]]
+"""Makes the JSON of a response in pieces, from the result, the model's name and the request's id."""
+Adapter = Callable[[Mapping[str, Any]], tuple[EmbeddingInput, Writer]]
+
+_TEXT, _IDS = {"type": "string"}, {"type": "array", "items": {"type": "integer", "minimum": 0}}
+_Inputs = Annotated[Any, WithJsonSchema({"anyOf": [_TEXT, _IDS, {"type": "array", "items": {"anyOf": [_TEXT, _IDS]}}]})]
+_Texts = Annotated[Any, WithJsonSchema({"anyOf": [_TEXT, {"type": "array", "items": _TEXT}]})]
+_DOCUMENT = {"type": "object", "required": ["text"], "properties": {"text": _TEXT}}
+_Documents = Annotated[Any, WithJsonSchema({"type": "array", "items": {"anyOf": [_TEXT, _DOCUMENT]}})]
+_OptionalModel = Annotated[str, Field(max_length=256)]
+_Body = TypeVar("_Body", bound=Tolerant)
+
+_ROLES: Mapping[str | None, Literal["", "query", "document"]] = {
+    "query": "query",
+    "search_query": "query",
+    "document": "document",
+    "search_document": "document",
+    "passage": "document",
+}
+
+
+# --- OpenAI ---------------------------------------------------------------------------------------
+
+
+class EmbeddingsBody(Tolerant):
+    model: _OptionalModel = ""
+    """May be left out if the mesh has one embedding model."""
+    input: _Inputs
+    """A text or the model's token ids, or a list of them."""
+    encoding_format: Literal["float", "base64"] = "float"
+    dimensions: Annotated[Int, Field(ge=1)] | None = None
+    """Keep only the first ones, and normalise them."""
+    input_type: Literal["query", "document", "passage", "search_query", "search_document"] | None = None
+    """Selects a prompt of the model's config_sentence_transformers.json, if it has such a one."""
+    truncate_prompt_tokens: TokenLimit | None = None
+    """Truncate inputs to this length instead of rejecting them. -1: to the model's limit."""
+
+
+class _Embedding(TypedDict):
+    object: Literal["embedding"]
+    index: int
+    embedding: list[float] | str
+
+
+class _Usage(TypedDict):
+    prompt_tokens: int
+    total_tokens: int
+
+
+class Embeddings(TypedDict):
+    object: Literal["list"]
+    model: str
+    data: list[_Embedding]
+    usage: _Usage
+
+
+@described(body=EmbeddingsBody, answer=Embeddings)
+def adapt_embeddings(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
+    """A vector for each input."""
+    body = _parse(given, EmbeddingsBody)
+    inputs = _inputs(body.input)
+    if not inputs:
+        raise BadParameter("input", "'input' is an empty list", expected="at least one text")
+
+    def write(result: Embedded, model: str, _: str) -> Iterator[bytes]:
+        vectors = vectors_of(result, body.dimensions, normalised=body.dimensions is not None)
+        encoded = map(as_base64, vectors) if body.encoding_format == "base64" else vectors
+        entries = ({"object": "embedding", "index": index, "embedding": each} for index, each in enumerate(encoded))
+        return object_with_list({"object": "list", "model": model, "usage": _usage(result)}, "data", entries)
+
+    return EmbeddingInput(
+        body.model,
+        inputs,
+        "input",
+        role=_ROLES.get(body.input_type, ""),
+        truncates=bool(body.truncate_prompt_tokens),
+        max_tokens=positive_limit(body.truncate_prompt_tokens),
+        least_dimensions=body.dimensions or 0,
+    ), write
+
+
+# --- Ollama ---------------------------------------------------------------------------------------
+
+
+class _Options(Tolerant):
+    num_ctx: TokenLimit | None = None
+
+
+class _OllamaBody(Tolerant):
+    model: ModelName
+    keep_alive: Any = None
+    """Seconds, or a duration as in Go, such as `1h30m`. Negative: always."""
+    options: _Options = _Options()
+
+
+class EmbedBody(_OllamaBody):
+    input: _Texts = ""
+    """Empty: only load the model, or unload it with `keep_alive: 0`."""
+    truncate: bool = True
+    dimensions: Annotated[Int, Field(ge=0)] = 0
+
+
+class LegacyEmbedBody(_OllamaBody):
+    prompt: str = ""
+
+
+class OllamaEmbeddings(TypedDict):
+    model: str
+    embeddings: list[list[float]]
+    total_duration: int
+    load_duration: int
+    prompt_eval_count: int
+
+
+class OllamaEmbedding(TypedDict):
+    embedding: list[float]
+
+
+@described(body=EmbedBody, answer=OllamaEmbeddings)
+def adapt_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
+    """A normalised vector for each input."""
+    body = _parse(given, EmbedBody)
+
+    def write(result: Embedded, model: str, _: str) -> Iterator[bytes]:
+        fields = {
+            "model": model,
+            "total_duration": round(result.seconds * 1e9),
+            "load_duration": round(result.load_seconds * 1e9),
+            "prompt_eval_count": result.tokens,
+        }
+        return object_with_list(fields, "embeddings", vectors_of(result, body.dimensions or None, normalised=True))
+
+    return _ollama_input(body, () if body.input == "" else _inputs(body.input), "input", body.truncate), write
+
+
+@described(body=LegacyEmbedBody, answer=OllamaEmbedding)
+def adapt_legacy_embed(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
+    """The vector of one text. `/api/embed` has replaced this route."""
+    body = _parse(given, LegacyEmbedBody)
+
+    def write(result: Embedded, *_: str) -> Iterator[bytes]:
+        yield to_json({"embedding": next(vectors_of(result), ())})
+
+    return _ollama_input(body, [body.prompt] if body.prompt else (), "prompt", True), write
+
+
+def _ollama_input(
+    body: _OllamaBody, inputs: Sequence[str | Sequence[int]], param: str, truncates: bool
+) -> EmbeddingInput:
+    return EmbeddingInput(
+        body.model,
+        inputs,
+        param,
+        truncates=truncates,
+        max_tokens=positive_limit(body.options.num_ctx),
+        keep_alive_seconds=parse_keep_alive(body.keep_alive),
+    )
+
+
+# --- Jina, Cohere, vLLM and llama.cpp -------------------------------------------------------------
+
+
+class RerankBody(Tolerant):
+    model: _OptionalModel = ""
+    """May be left out if the mesh has one reranker."""
+    query: str
+    documents: _Documents
+    top_n: TokenLimit | None = None
+    """Return only the most relevant ones."""
+    return_documents: bool = True
+    max_tokens_per_doc: TokenLimit | None = None
+    truncate_prompt_tokens: TokenLimit | None = None
+    """The limit for the query with one document."""
+    instruction: Annotated[str, Field(max_length=10_000)] = ""
+    """What makes a document relevant, for models with a prompt, such as Qwen3-Reranker."""
+
+
+class _Document(TypedDict):
+    text: str
+
+
+class _Ranked(TypedDict):
+    index: int
+    relevance_score: float
+    document: NotRequired[_Document]
+
+
+class Ranking(TypedDict):
+    id: str
+    object: Literal["list"]
+    model: str
+    results: list[_Ranked]
+    usage: _Usage
+
+
+@described(body=RerankBody, answer=Ranking)
+def adapt_rerank(given: Mapping[str, Any]) -> tuple[EmbeddingInput, Writer]:
+    """The documents in the order of their relevance to a query."""
+    body = _parse(given, RerankBody)
+    if not isinstance(body.documents, list):
+        raise BadParameter("documents", what_is("documents", body.documents), expected="a list")
+    _check_count(body.documents, "documents")
+    texts = [_document_text(index, document) for index, document in enumerate(body.documents)]
+
+    def write(result: Embedded, model: str, request_id: str) -> Iterator[bytes]:
+        logits = [vector[0] for vector in vectors_of(result)]
+        order = sorted(range(len(logits)), key=lambda index: -logits[index])[: positive_limit(body.top_n)]
+        entries = (
+            {"index": index, "relevance_score": sigmoid(logits[index])}
+            | ({"document": {"text": texts[index]}} if body.return_documents else {})
+            for index in order
+        )
+        fields = {"id": f"rerank-{request_id}", "object": "list", "model": model, "usage": _usage(result)}
+        return object_with_list(fields, "results", entries)
+
+    return EmbeddingInput(
+        body.model,
+        texts,
+        "documents",
+        query=body.query,
+        instruction=body.instruction,
+        max_tokens=positive_limit(body.truncate_prompt_tokens),
+        document_tokens=positive_limit(body.max_tokens_per_doc),
+    ), write
+
+
+def _document_text(index: int, document: Any) -> str:
+    text = document.get("text") if isinstance(document, dict) else document
+    if not isinstance(text, str):
+        param = f"documents.{index}"
+        raise BadParameter(param, what_is(param, document), expected="a text, or an object with a 'text'")
+    return text
+
+
+# --- parts ----------------------------------------------------------------------------------------
+
+
+def _parse(body: Mapping[str, Any], kind: type[_Body]) -> _Body:
+    given = without_nulls(body)
+    refuse_misspelt(given, kind.model_fields)
+    return validated(kind, given)
+
+
+def _inputs(given: Any) -> list[str | list[int]]:
+    """The field `input` as a list of inputs."""
+    if not isinstance(given, str | list):
+        raise BadParameter("input", what_is("input", given), expected="a text or a list")
+    inputs: list[Any] = [given] if isinstance(given, str) or (given and type(given[0]) is int) else given
+    _check_count(inputs, "input")
+    for index, each in enumerate(inputs):
+        is_ids = isinstance(each, list) and each and all(type(token) is int and token >= 0 for token in each)
+        if not (is_ids or isinstance(each, str)):
+            param = f"input.{index}" if inputs is given else "input"
+            raise BadParameter(param, what_is(param, each), expected="a text, or a list of token ids")
+    return inputs
+
+
+def _check_count(entries: Sequence[Any], param: str) -> None:
+    if len(entries) > MAX_INPUTS:
+        what = f"'{param}' has {len(entries)} entries"
+        raise BadParameter(param, what, expected=f"at most {MAX_INPUTS}", do="divide it into several requests")
+
+
+def _usage(result: Embedded) -> _Usage:
+    return {"prompt_tokens": result.tokens, "total_tokens": result.tokens}

@@ -1,0 +1,179 @@
+"""Runs one request for embeddings or relevance scores, independent of protocol and HTTP."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Literal
+
+import trio
+
+from meshinfer.api.admin.metrics import Metrics
+from meshinfer.api.admin.recent_requests import RequestProgress
+from meshinfer.api.admin.unloading import unload_idle
+from meshinfer.api.backend import Backend
+from meshinfer.api.embeddings.tasks import Task, require_task
+from meshinfer.api.errors import BadParameter, ContextExceeded
+from meshinfer.base.ids import ModelId, SessionId
+from meshinfer.base.polling import wait_until
+from meshinfer.planning.model_card import ModelCard
+from meshinfer.text.interface import EncodedInput, TextSide
+from meshinfer.text.library import TextLibrary
+from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
+
+log = logging.getLogger(__name__)
+
+MAX_INPUTS = 16_384
+"""In one request; OpenAI allows 2,048. So many vectors of 4,096 dimensions take 256 MiB."""
+MAX_REQUEST_TOKENS = 4_000_000
+"""Their ids take 150 MB."""
+_BATCH_INPUTS, _BATCH_TOKENS = 512, 2**20
+"""At most so many are tokenized in one call. A disconnect or an error takes effect between calls."""
+_LOAD_POLL_SECONDS = 0.05
+
+_LANGCHAIN = (
+    "with LangChain's OpenAIEmbeddings, which sends ids of OpenAI's tokenizer, set check_embedding_ctx_length=False"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class EmbeddingInput:
+    """What a client asks for."""
+
+    model: str
+    """As the client names it. Empty: the mesh's only model for the task."""
+    inputs: Sequence[str | Sequence[int]]
+    """Texts, token ids, or documents. None at all: the model is only loaded."""
+    param: str
+    """The field that has them."""
+    query: str | None = None
+    """For a reranker."""
+    instruction: str = ""
+    role: Literal["", "query", "document"] = ""
+    truncates: bool = True
+    max_tokens: int | None = None
+    """Of one input, if that is less than the model allows."""
+    document_tokens: int | None = None
+    least_dimensions: int = 0
+    keep_alive_seconds: float | None = None
+
+    @property
+    def task(self) -> Task:
+        return "embed" if self.query is None else "rerank"
+
+
+@dataclass(frozen=True, slots=True)
+class Embedded:
+    """The result of a job."""
+
+    data: bytes
+    """Little-endian float32, [inputs, dimensions]."""
+    dimensions: int
+    tokens: int
+    seconds: float
+    load_seconds: float
+
+
+class EmbeddingJob:
+    """One client's request."""
+
+    def __init__(
+        self, ask: EmbeddingInput, progress: RequestProgress, backend: Backend, library: TextLibrary, metrics: Metrics
+    ) -> None:
+        self._ask, self._progress = ask, progress
+        self._backend, self._library, self._metrics = backend, library, metrics
+        self._model_id = ModelId(progress.model_id)
+        self._loaded_at: float | None = None
+
+    async def run(self, client: str) -> Embedded:
+        """`client`: see `EmbedRequest.client`. Raises a MeshinferError, also in an exception group."""
+        ask, started = self._ask, self._progress.started
+        card = await self._backend.model_card(self._model_id)
+        dimensions = require_task(card, ask.task).dimensions
+        if ask.least_dimensions > dimensions:
+            what = f"'dimensions' is {ask.least_dimensions}, and the vectors of {card.model_id} have {dimensions}"
+            raise BadParameter("dimensions", what, expected=f"at most {dimensions}")
+        data = b""
+        if ask.inputs:
+            data = await self._embed(await self._tokenised(card), client)
+        elif ask.keep_alive_seconds == 0:
+            await unload_idle(self._backend, self._model_id)
+        elif ask.task == "embed":
+            await self._embed((EmbedderInput((0,)),), client)  # any input loads the model
+        if ask.keep_alive_seconds is not None and (ask.inputs or ask.keep_alive_seconds):
+            await self._backend.keep_loaded(self._model_id, ask.keep_alive_seconds)
+        now = trio.current_time()
+        return Embedded(
+            data, dimensions, self._progress.prompt_tokens, now - started, (self._loaded_at or now) - started
+        )
+
+    async def _tokenised(self, card: ModelCard) -> tuple[EmbedderInput, ...]:
+        ask, progress = self._ask, self._progress
+        model = await self._library.get(await self._backend.text_directory(self._model_id))
+        limit = min(card.max_context_tokens, ask.max_tokens or card.max_context_tokens)
+        count = max(1, min(_BATCH_INPUTS, _BATCH_TOKENS // limit))
+        inputs: list[EmbedderInput] = []
+        for start in range(0, len(ask.inputs), count):
+            encode = partial(_encode, ask, range(start, min(start + count, len(ask.inputs))), model, card, limit)
+            batch = await trio.to_thread.run_sync(encode, abandon_on_cancel=True)
+            inputs += batch
+            progress.prompt_tokens += sum(len(each.token_ids) for each in batch)
+            if progress.prompt_tokens > MAX_REQUEST_TOKENS:
+                what = f"'{ask.param}' has more than {MAX_REQUEST_TOKENS} tokens in total"
+                raise BadParameter(ask.param, what, do="divide it into several requests")
+        self._metrics.prompt_tokens(progress.prompt_tokens)
+        return tuple(inputs)
+
+    async def _embed(self, inputs: tuple[EmbedderInput, ...], client: str) -> bytes:
+        request = EmbedRequest(SessionId(self._progress.request_id), self._model_id, inputs, client)
+        data = b""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_loading)
+            data = await self._backend.embed(request)
+            nursery.cancel_scope.cancel()
+        return data
+
+    async def _watch_loading(self) -> None:
+        def is_ready() -> bool:
+            instances = self._backend.instances()
+            return any(each.placement.model_id == self._model_id and each.state == "ready" for each in instances)
+
+        self._progress.phase = "loading"
+        if not is_ready():
+            await wait_until(is_ready, _LOAD_POLL_SECONDS)
+        self._progress.phase, self._loaded_at = "embedding", trio.current_time()
+
+
+def _encode(ask: EmbeddingInput, indices: range, model: TextSide, card: ModelCard, limit: int) -> list[EmbedderInput]:
+    """Tokenize and check some of the inputs. Call this in a thread."""
+    given = ask.inputs[indices.start : indices.stop]
+    encoded: Sequence[EncodedInput]
+    if ask.query is None:
+        for ids in (each for each in given if not isinstance(each, str)):
+            if (highest := max(ids)) >= card.vocab_size:
+                what = f"'{ask.param}' has token {highest}, and {card.model_id} has {card.vocab_size} tokens"
+                raise BadParameter(ask.param, what, do=f"send texts; {_LANGCHAIN}")
+        encoded = model.encode_inputs(given, limit, ask.role)
+    else:
+        encoded = model.encode_pairs(ask.query, [*map(str, given)], limit, ask.instruction, ask.document_tokens)
+    for index, each, (ids, _, tokens) in zip(indices, given, encoded, strict=True):
+        name = f"{ask.param}[{index}]" if len(ask.inputs) > 1 else ask.param
+        if not ids:
+            raise BadParameter(ask.param, f"'{name}' is empty", expected="a text")
+        if tokens > limit and not ask.truncates:
+            what = f"the input length exceeds the context length: '{name}' has {tokens} tokens"  # Ollama's words
+            do = f"divide '{name}' into shorter texts"
+            raise ContextExceeded(
+                ask.param, what, expected=f"at most {limit}", do=do, prompt_tokens=(tokens, limit - 1)
+            )
+        if not isinstance(each, str) and len(each) < tokens:
+            _warn_of_foreign_ids(card.model_id)
+    return [EmbedderInput(ids, second_start) for ids, second_start, _ in encoded]
+
+
+@cache
+def _warn_of_foreign_ids(model_id: ModelId) -> None:
+    """Ids of another tokenizer may all be in the vocabulary. They give meaningless vectors."""
+    log.warning("a client sends token ids that may not be those of %s; %s", model_id, _LANGCHAIN)

@@ -1,0 +1,147 @@
+"""The endpoints for embeddings and reranking. `ADAPTERS` has one line per route."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import wraps
+from itertools import chain
+
+import trio
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+
+from meshinfer.api.admin.metrics import Metrics
+from meshinfer.api.admin.models import take_found_model
+from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
+from meshinfer.api.backend import Backend
+from meshinfer.api.body import read_json_object
+from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
+from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob
+from meshinfer.api.embeddings.vectors import check_finite
+from meshinfer.api.errors import BadParameter, meshinfer_error_in
+from meshinfer.api.model_names import mesh_name
+from meshinfer.api.models import facts_in_time
+from meshinfer.api.request_fields import model_id_of
+from meshinfer.api.response import cancel_when_client_leaves
+from meshinfer.api.spec.endpoints import JSON
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
+from meshinfer.base.ids import ModelId
+from meshinfer.config import Settings
+from meshinfer.text.library import TextLibrary
+
+ADAPTERS: Mapping[str, Adapter] = {
+    "/v1/embeddings": adapt_embeddings,
+    "/api/embed": adapt_embed,
+    "/api/embeddings": adapt_legacy_embed,
+    "/v1/rerank": adapt_rerank,
+    "/v2/rerank": adapt_rerank,
+}
+
+_CHUNK_BYTES = 2**20
+"""A larger response is encoded while it is sent: as JSON, vectors take five times their memory."""
+_CLIENT_LEFT = 499
+"""nginx's status. Only the metrics show it."""
+
+
+class EmbeddingsApi:
+    """The endpoints of `ADAPTERS`. They have a queue limit of their own, so indexing never causes a 429 for a chat."""
+
+    def __init__(
+        self, backend: Backend, settings: Settings, metrics: Metrics, recent: RecentRequests, library: TextLibrary
+    ) -> None:
+        self._backend, self._settings, self._metrics = backend, settings, metrics
+        self._recent, self._library = recent, library
+        self._running = 0
+
+    def routes(self) -> list[Route]:
+        return [Route(path, self._endpoint(adapt), methods=["POST"]) for path, adapt in ADAPTERS.items()]
+
+    def _endpoint(self, adapt: Adapter) -> Callable[[Request], Awaitable[Response]]:
+        # The docstring and the description of the adapter are those of the endpoint.
+        @wraps(adapt, assigned=("__doc__",))
+        async def respond(request: Request) -> Response:
+            given = await read_json_object(request, self._settings.api_body_limit_bytes)
+            ask, write = await trio.to_thread.run_sync(adapt, given)
+            progress = RequestProgress(request.state.request_id, await self._model_id(ask), trio.current_time())
+            progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
+            result = await self._run_listed(ask, progress, request)
+            if result is None:
+                return Response(status_code=_CLIENT_LEFT)
+
+            def begin() -> tuple[bytes, Iterator[bytes]]:
+                check_finite(result)
+                chunks = _chunks(write(result, ask.model or progress.model_id, progress.request_id))
+                return next(chunks), chunks
+
+            first, others = await trio.to_thread.run_sync(begin)
+            if len(first) < _CHUNK_BYTES:
+                return Response(first, media_type=JSON)
+            return StreamingResponse(chain([first], others), media_type=JSON)  # it iterates in a thread
+
+        return respond
+
+    async def _model_id(self, ask: EmbeddingInput) -> ModelId:
+        """llama.cpp serves one model, so its clients name none."""
+        if ask.model:
+            await take_found_model(self._backend, ask.model)
+        held = [entry.model_id for entry in self._backend.models()]
+        if ask.model:
+            name = mesh_name(ask.model, held)
+            return ModelId(name) if name in held else model_id_of(name, held)
+        cards = await facts_in_time(self._backend.model_card, held)
+        found = [model_id for model_id, card in cards.items() if card.embedder and card.embedder.task == ask.task]
+        if len(found) != 1:
+            raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")
+        return found[0]
+
+    async def _run_listed(self, ask: EmbeddingInput, progress: RequestProgress, request: Request) -> Embedded | None:
+        """Run the job as one of the recent requests. None if the client has left."""
+        if self._running >= (limit := self._settings.request_queue_limit):
+            raise QueueFull(
+                f"this node has {self._running} running requests for embeddings",
+                expected=f"at most {limit} at once",
+                do="send more inputs in each request, or try again in a moment",
+            )
+        self._running += 1
+        try:
+            with self._recent.follow(progress):
+                outcome = await self._run(ask, progress, request)
+                if outcome is not None:
+                    progress.end(outcome)
+        finally:
+            self._running -= 1
+        if isinstance(outcome, MeshinferError):
+            raise outcome
+        return outcome
+
+    async def _run(
+        self, ask: EmbeddingInput, progress: RequestProgress, request: Request
+    ) -> Embedded | MeshinferError | None:
+        job = EmbeddingJob(ask, progress, self._backend, self._library, self._metrics)
+        seconds = self._settings.request_deadline_seconds
+        outcome: Embedded | MeshinferError | None = None
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cancel_when_client_leaves, request.receive, nursery.cancel_scope)
+                with trio.move_on_after(seconds or math.inf) as limit:
+                    outcome = await job.run(client_key(request))
+                if limit.cancelled_caught:
+                    outcome = DeadlineExceeded(f"no complete response after {seconds:.0f} s", do="send fewer inputs")
+                nursery.cancel_scope.cancel()
+        except (MeshinferError, BaseExceptionGroup) as error:
+            if (outcome := meshinfer_error_in(error)) is None:
+                raise
+        return outcome
+
+
+def _chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """At least one. All but the last have `_CHUNK_BYTES` or more."""
+    chunk = bytearray()
+    for piece in pieces:
+        chunk += piece
+        if len(chunk) >= _CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk)
