@@ -16,6 +16,7 @@ const PHASES = {
   prefill: "processing the prompt",
   repairing: "failover",
   answering: "generating",
+  embedding: "computing",
 };
 
 export function Activity() {

@@ -1,12 +1,12 @@
 // The chat: a list of conversations, the messages, and the field for the next one.
 
-import { ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
+import { chatModels, ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
 import { Composer } from "./composer.js";
 import { all, contains, find, fresh, onChange, remove, save, title } from "./conversations.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { useLive } from "./live.js";
+import { can, useLive } from "./live.js";
 import { Message } from "./message.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
@@ -15,6 +15,7 @@ import { answer, stop, useRunning } from "./running.js";
 const NEAR_END_PIXELS = 80;
 const MANY = 8; // conversations, from which on a person wants to search
 const STORAGE_FULL = { message: "This browser's storage is full, so this chat ends with the page." };
+const GET_VISION = { label: "Get a model that does", href: "#/models" };
 const IDEAS = [
   "Explain how a laptop runs a language model, in three sentences.",
   "Write a Python function that finds the longest line of a file.",
@@ -31,8 +32,9 @@ export function Chat({ id }) {
   const stored = id ? find(id) : null;
   const [draft, setDraft] = useState(() => fresh(new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? ""));
   const conversation = stored ?? draft;
-  const { models, instances, updatedAt } = useLive();
-  const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || conversation.model;
+  const { models: held, instances, updatedAt } = useLive();
+  const models = chatModels(held);
+  const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || (held[conversation.model] ? "" : conversation.model);
   const writing = useRunning(conversation.id);
   const [isFull, setFull] = useState(false); // the browser's storage
   const [edited, setEdited] = useState(null); // the index of a question that is written again
@@ -68,6 +70,8 @@ export function Chat({ id }) {
     change({});
   };
 
+  const seeing = usualModel(Object.fromEntries(Object.entries(models).filter(([one]) => can(one, "vision"))), instances);
+  const toVision = seeing ? { label: `Use ${shortModel(seeing)}`, act: () => change({ model: seeing }) } : GET_VISION;
   const messages = writing ? [...conversation.messages.slice(0, -1), writing] : kept;
   const [listed, setListed] = useState(false); // on a phone, the list covers the messages
   useEffect(() => setListed(false), [conversation.id]);
@@ -85,7 +89,10 @@ export function Chat({ id }) {
       ${isFull && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Print it", act: () => print() }} /></div>`}
       <${Messages} messages=${messages} writing=${writing !== null} again=${() => again()} fix=${fix} begin=${model && begin} edit=${setEdited} />
       ${edited !== null && html`<p class="hint">You are editing an earlier message. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Keep it</button></p>`}
+      ${!can(model, "vision") && kept.some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
       <${Composer}
+        model=${model}
+        toVision=${toVision}
         early=${updatedAt === 0}
         disabled=${!model && updatedAt > 0}
         busy=${writing !== null}

@@ -3,7 +3,12 @@
 import { shortModel } from "./format.js";
 import { html, useEffect, useRef } from "./html.js";
 import { Icon } from "./icons.js";
-import { useLive } from "./live.js";
+import { can, capabilitiesOf, useLive } from "./live.js";
+
+/** Those of `models` that generate text. */
+export function chatModels(models) {
+  return Object.fromEntries(Object.entries(models).filter(([id]) => can(id, "completion")));
+}
 
 /** The model that is chosen at first: one that is loaded, else the smallest. */
 export function usualModel(models, instances) {
@@ -13,7 +18,7 @@ export function usualModel(models, instances) {
 }
 
 export function ModelChoice({ model, onChange, disabled }) {
-  const { models } = useLive();
+  const models = chatModels(useLive().models);
   const ids = Object.keys(models).sort();
   const about = { ready: "", "": " · loads at the first message" };
   return html`<label class="model-choice">
@@ -22,7 +27,7 @@ export function ModelChoice({ model, onChange, disabled }) {
       ${ids.length === 0 && html`<option value=${model}>No model yet</option>`}
       ${ids.map(
         (id) =>
-          html`<option key=${id} value=${id}>${shortModel(id)}${about[models[id].instance_state] ?? ` · ${models[id].instance_state}`}</option>`,
+          html`<option key=${id} value=${id}>${shortModel(id)}${capabilitiesOf(id).includes("vision") && " · images"}${about[models[id].instance_state] ?? ` · ${models[id].instance_state}`}</option>`,
       )}
     </select>
   </label>`;

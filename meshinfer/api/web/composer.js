@@ -1,11 +1,15 @@
-// The field in which a person writes and adds files, with the button that sends or stops.
+// The field in which a person writes and adds files and images, with the button that sends or stops.
 
+import { Camera } from "./camera.js";
 import { keepDraft, readDraft } from "./drafts.js";
 import { readFile, sizeOf } from "./files.js";
-import { bytes } from "./format.js";
+import { bytes, count, shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
+import { readImage, reference } from "./images.js";
+import { can } from "./live.js";
 import { Problem } from "./problem.js";
+import { Thumbnails } from "./thumbnails.js";
 
 const HAS_KEYBOARD = matchMedia("(hover: hover) and (pointer: fine)").matches;
 const LONG_CHARACTERS = 8000; // a longer pasted text becomes a file: in the field, it would hide the question
@@ -13,12 +17,14 @@ const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
 
 /**
  * `draft`: the name under which the text is kept until it is sent, unless `isPrivate`. `initial`: the question that is written again. `early`: the
- * models are not known yet. What is sent before that follows as soon as they are.
+ * models are not known yet. What is sent before that follows as soon as they are. `toVision`: the fix if `model` takes no images.
  */
-export function Composer({ draft, isPrivate, initial, early, disabled, busy, onSend, onStop }) {
+export function Composer({ model, toVision, draft, isPrivate, initial, early, disabled, busy, onSend, onStop }) {
   const [first] = useState(() => initial ?? readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   const [files, setFiles] = useState(first.files ?? []);
+  const [images, setImages] = useState(first.images ?? []);
+  const [reading, setReading] = useState(0); // files
   const [problem, setProblem] = useState(null);
   const field = useRef(null);
   const chooser = useRef(null);
@@ -26,8 +32,8 @@ export function Composer({ draft, isPrivate, initial, early, disabled, busy, onS
     if (initial || HAS_KEYBOARD) field.current.focus(); // on a phone, the keyboard would hide the answers
   }, []);
   useEffect(() => {
-    if (!initial) keepDraft(draft, isPrivate ? { content: "", files: [] } : { content: text, files });
-  }, [text, files, isPrivate]);
+    if (!initial) keepDraft(draft, isPrivate ? { content: "", files: [], images: [] } : { content: text, files, images });
+  }, [text, files, images, isPrivate]);
   useLayoutEffect(() => {
     field.current.style.height = "auto";
     field.current.style.height = `${field.current.scrollHeight}px`;
@@ -35,34 +41,48 @@ export function Composer({ draft, isPrivate, initial, early, disabled, busy, onS
 
   const add = async (chosen) => {
     setProblem(null);
+    setReading((number) => number + 1);
     for (const file of chosen) {
       try {
-        const read = await readFile(file);
-        setFiles((known) => [...known.filter((one) => one.name !== read.name), read]);
+        const image = await readImage(file);
+        const read = image ?? (await readFile(file));
+        if (image) setImages((known) => [...known, image]);
+        else setFiles((known) => [...known.filter((one) => one.name !== read.name), read]);
       } catch (error) {
         setProblem(error);
+        setSent(false);
       }
     }
+    setReading((number) => number - 1);
     field.current?.focus();
   };
   const isOver = useDrop(add);
-  const isEmpty = !text.trim() && files.length === 0;
+  const hasAdded = files.length > 0 || images.length > 0;
+  const takesImages = can(model, "vision");
+  const kinds = takesImages ? "images or text files" : "text files";
+  const isRefused = images.length > 0 && !takesImages;
+  const waits = early || reading > 0;
   const [isSent, setSent] = useState(false); // too early
   const submit = (event) => {
     event?.preventDefault();
     const content = field.current.value.trim(); // `text` lags behind the field until the next rendering
-    if (busy || disabled || !(content || files.length > 0)) return;
-    if (early) return setSent(true);
-    onSend({ content, ...(files.length > 0 && { files }) });
+    if (busy || disabled || isRefused || !(content || hasAdded || reading > 0)) return;
+    if (waits) return setSent(true);
+    onSend({ content, ...(files.length > 0 && { files }), ...(images.length > 0 && { images: images.map(reference) }) });
+    setImages([]);
     setText("");
     setFiles([]);
     setProblem(null);
     field.current.focus();
   };
   useEffect(() => {
-    if (isSent && !early) submit();
-    if (!early) setSent(false);
-  }, [early]);
+    if (isSent && !waits) submit();
+    if (!waits) setSent(false);
+  }, [waits, isSent]);
+  const removeImage = (image) => {
+    setImages(images.filter((one) => one !== image));
+    field.current.focus();
+  };
   const onKeyDown = (event) => {
     // Enter also ends the input of a Chinese or Japanese word. Safari only says so with the old key code 229.
     const isWord = event.isComposing || event.keyCode === 229;
@@ -71,8 +91,10 @@ export function Composer({ draft, isPrivate, initial, early, disabled, busy, onS
     if (event.key === "Escape" && busy) onStop();
   };
   const onPaste = (event) => {
-    const pasted = event.clipboardData.getData("text/plain");
     const copied = [...event.clipboardData.files];
+    // Office programs add an image of the copied text. File managers add the names of the copied files.
+    const written = event.clipboardData.getData("text/plain");
+    const pasted = copied.length > 0 && copied.every((file) => written.includes(file.name)) ? "" : written;
     if (pasted ? pasted.length < LONG_CHARACTERS : copied.length === 0) return;
     event.preventDefault();
     if (pasted) setFiles((known) => [...known, { name: unusedName(known), text: pasted }]);
@@ -80,14 +102,18 @@ export function Composer({ draft, isPrivate, initial, early, disabled, busy, onS
   };
   return html`<form class=${isOver ? "composer over" : "composer"} onSubmit=${submit}>
     <${Problem} error=${problem} sentence=${problem?.message} fix=${{ label: "Choose another file", act: () => chooser.current.click() }} />
+    ${isRefused && html`<${Problem} error=${{ message: `${shortModel(model)} does not take images.` }} sentence=${`${shortModel(model)} does not take images.`} fix=${toVision} />`}
+    <${Thumbnails} images=${images} onRemove=${removeImage} />
+    <p class="hidden" aria-live="polite">${images.length > 0 && `${count(images.length, "image")} added.`}</p>
     ${files.length > 0 && html`<ul class="files" aria-label="Files">${files.map((file) => html`<${Added} key=${file.name} file=${file} onRemove=${() => setFiles(files.filter((one) => one !== file))} />`)}</ul>`}
-    <${Choose} input=${chooser} disabled=${disabled} onChoose=${add} />
+    <${Choose} input=${chooser} what=${kinds} disabled=${disabled} onChoose=${add} />
+    ${takesImages && !disabled && !early && html`<${Camera} onTake=${add} />`}
     <textarea
       ref=${field}
       rows="1"
       dir="auto"
       aria-label="Message"
-      placeholder=${disabled ? "Download a model first" : isOver ? "Drop text files here" : "Write a message"}
+      placeholder=${disabled ? "Download a model first" : isOver ? `Drop ${kinds} here` : "Write a message"}
       value=${text}
       onInput=${(event) => setText(event.target.value)}
       onKeyDown=${onKeyDown}
@@ -98,7 +124,7 @@ export function Composer({ draft, isPrivate, initial, early, disabled, busy, onS
         ? html`<button class="round" type="button" aria-label="Stop" title="Stop (Esc)" onClick=${onStop}>
           <${Icon} name="stop" />
         </button>`
-        : html`<button class="round primary" aria-label="Send" title=${HAS_KEYBOARD ? "Send (Enter)" : "Send"} disabled=${disabled || isEmpty}>
+        : html`<button class="round primary" aria-label="Send" title=${HAS_KEYBOARD ? "Send (Enter)" : "Send"} disabled=${disabled || isRefused || !(text.trim() || hasAdded)}>
           <${Icon} name="send" />
         </button>`
     }
@@ -119,14 +145,14 @@ function Added({ file, onRemove }) {
   </li>`;
 }
 
-function Choose({ input, disabled, onChoose }) {
+function Choose({ input, what, disabled, onChoose }) {
   const onChange = () => {
     onChoose([...input.current.files]);
     input.current.value = ""; // so that the same file can be chosen again
   };
   return html`
-    <input ref=${input} type="file" multiple hidden aria-label="Text files" onChange=${onChange} />
-    <button type="button" class="round quiet" aria-label="Add text files" title="Add text files" disabled=${disabled} onClick=${() => input.current.click()}>
+    <input ref=${input} type="file" multiple hidden aria-label=${what} onChange=${onChange} />
+    <button type="button" class="round quiet" aria-label=${`Add ${what}`} title=${`Add ${what}`} disabled=${disabled} onClick=${() => input.current.click()}>
       <${Icon} name="plus" />
     </button>`;
 }

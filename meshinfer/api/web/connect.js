@@ -2,7 +2,7 @@
 
 import { AddNode } from "./add_node.js";
 import { call } from "./api.js";
-import { usualModel } from "./chat_options.js";
+import { chatModels, usualModel } from "./chat_options.js";
 import { CLIENTS } from "./clients.js";
 import { Code } from "./code.js";
 import { shortModel } from "./format.js";
@@ -25,7 +25,8 @@ const fill = (template, values, language = "settings") =>
   template.replace(/\{(address|model|key|context)\}/g, (_, name) => escaped(String(values[name]), language));
 
 export function Connect({ id }) {
-  const { models, instances, keyNeeded } = useLive();
+  const { models: held, instances, keyNeeded } = useLive();
+  const models = chatModels(held);
   const ids = Object.keys(models).sort();
   const [chosen, setChosen] = useState("");
   const [client, setClient] = useState(0);

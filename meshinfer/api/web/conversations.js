@@ -1,5 +1,7 @@
 // The conversations of this browser, in its local storage: one entry each. A private one is only in the page's memory.
 
+import { deleteImage, storeImage } from "./images.js";
+
 const PREFIX = "meshinfer.conversation.";
 const listeners = new Set();
 const unsaved = new Map(); // private ones, and those for which the storage has no space: they last until the page is closed
@@ -34,7 +36,11 @@ export function fresh(model) {
 /** Store a conversation. False if the browser's storage is full or not allowed: then it ends with the page. */
 export function save(conversation) {
   const isPrivate = conversation.options?.isPrivate ?? false;
+  const before = imagesOf(read(PREFIX + conversation.id));
   const isStored = !isPrivate && write(conversation);
+  const used = imagesOf(conversation);
+  for (const [id, image] of before) if (!isStored || !used.has(id)) deleteImage(image, used.has(id));
+  for (const [id, image] of used) if (isStored && !before.has(id)) storeImage(image);
   if (isStored) {
     unsaved.delete(conversation.id);
   } else {
@@ -43,6 +49,10 @@ export function save(conversation) {
   }
   tell();
   return isStored || isPrivate;
+}
+
+function imagesOf(conversation) {
+  return new Map(conversation?.messages.flatMap((message) => message.images ?? []).map((image) => [image.id, image]));
 }
 
 function write(conversation) {
@@ -55,6 +65,7 @@ function write(conversation) {
 }
 
 export function remove(id) {
+  for (const image of imagesOf(find(id)).values()) deleteImage(image);
   localStorage.removeItem(PREFIX + id);
   unsaved.delete(id);
   parsed.delete(PREFIX + id);
@@ -64,14 +75,14 @@ export function remove(id) {
 /** Whether one of its messages contains these words. */
 export function contains(conversation, words) {
   const wanted = words.trim().toLowerCase();
-  const texts = ({ content, files = [] }) => [content, ...files.flatMap((file) => [file.name, file.text])];
+  const texts = ({ content, files = [], images = [] }) => [content, ...images.map((image) => image.name), ...files.flatMap((file) => [file.name, file.text])];
   return conversation.messages.flatMap(texts).some((text) => text.toLowerCase().includes(wanted));
 }
 
 /** The first words of the conversation. */
 export function title(conversation) {
   const first = conversation.messages.find((message) => message.role === "user");
-  return first?.content.trim().slice(0, 80) || first?.files?.[0].name || "New conversation";
+  return first?.content.trim().slice(0, 80) || first?.files?.[0].name || first?.images?.[0].name || "New conversation";
 }
 
 export function onChange(listener) {

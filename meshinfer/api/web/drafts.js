@@ -12,9 +12,10 @@ export function readDraft(id) {
 
 export function keepDraft(id, draft) {
   try {
-    if (draft.content || draft.files.length > 0) sessionStorage.setItem(PREFIX + id, JSON.stringify(draft));
+    if (draft.content || draft.files.length > 0 || draft.images.length > 0) sessionStorage.setItem(PREFIX + id, JSON.stringify(draft));
     else sessionStorage.removeItem(PREFIX + id);
   } catch {
-    sessionStorage.removeItem(PREFIX + id); // there is no space for it
+    if (draft.images.length > 0) keepDraft(id, { ...draft, images: [] }); // there is no space for them
+    else sessionStorage.removeItem(PREFIX + id);
   }
 }

@@ -12,7 +12,7 @@ export async function readFile(file) {
     throw new Error(`${file.name} is a folder or cannot be read.`);
   }
   const text = decode(content);
-  if (text === null) throw new Error(`${file.name} is not a text file.`);
+  if (text === null) throw new Error(`${file.name} is not a text file or an image.`);
   return { name: file.name, text };
 }
 

@@ -1,11 +1,12 @@
 // The state of the mesh, kept current by GET /events. Panels read it with `useLive`.
 
-import { events, onSignedOut, send } from "./api.js";
+import { call, events, onSignedOut, send } from "./api.js";
 import { nodeNames, useEffect, useState } from "./html.js";
 
 const SILENCE_MS = 12_000; // the node sends something every 5 s
 const RETRY_MS = 1_500;
 const HIDDEN_MS = 30_000; // browsers allow six connections per node: a hidden tab gives its own back
+const CAPABILITIES_MS = 10_000; // until the node is asked again about a model whose card it lacked
 const KEPT_NEWS = 50;
 const COLOURS = 8; // .node-0 to .node-7 in style.css
 const LOSS_SECONDS = 30; // a repair begins a few seconds after the loss, and takes some
@@ -28,6 +29,8 @@ let state = {
   warnings: {},
 };
 const seen = new Map(); // node → {name, position}, also of nodes that are gone
+const capabilities = new Map(); // model → {digest, names}; events do not have them
+let capabilitiesAskedAt = 0;
 const listeners = new Set();
 let current = null; // the AbortController of the open stream
 let retry = null;
@@ -54,6 +57,22 @@ export function liveState() {
 /** Unix time on the node, whose times the sections have. */
 export function nodeTime() {
   return Date.now() / 1000 + clockOffset;
+}
+
+/** What a model does, such as `completion`, `vision`, `embedding` or `rerank`. Empty if that is unknown. */
+export function capabilitiesOf(model) {
+  return capabilities.get(model)?.names ?? [];
+}
+
+/** True also if that is unknown: the node then rejects what the model cannot do. */
+export function can(model, capability) {
+  return capabilitiesOf(model).length === 0 || capabilitiesOf(model).includes(capability);
+}
+
+async function askCapabilities(signal) {
+  capabilitiesAskedAt = Date.now();
+  const { models = [] } = await call("GET", "models", undefined, signal).catch(() => ({}));
+  for (const one of models) if (one.capabilities.length > 0) capabilities.set(one.model_id, { digest: one.digest, names: one.capabilities });
 }
 
 export function nodeName(id) {
@@ -119,7 +138,12 @@ async function follow() {
     let first = true;
     for await (const { data } of events(response)) {
       alive();
-      if (data) receive(JSON.parse(data), first);
+      const event = data ? JSON.parse(data) : null;
+      const isNew = ({ model_id: id, digest }) => digest !== (capabilities.get(id) ?? state.models[id])?.digest;
+      if (Object.values(event?.changed?.models ?? {}).some(isNew)) await askCapabilities(mine.signal); // before a picker shows it
+      else if (Date.now() > capabilitiesAskedAt + CAPABILITIES_MS && Object.keys(state.models).some((id) => !capabilities.has(id))) askCapabilities();
+      mine.signal.throwIfAborted();
+      if (event) receive(event, first);
       first = false;
     }
   } catch (error) {

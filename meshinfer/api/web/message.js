@@ -9,6 +9,7 @@ import { Icon } from "./icons.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, retries } from "./problem.js";
 import { lostFrom, Route } from "./route.js";
+import { Thumbnails } from "./thumbnails.js";
 
 const LONG_CHARACTERS = 1200;
 const LONG_LINES = 16;
@@ -19,6 +20,7 @@ export function Message({ message, writing, again, edit, fix }) {
     return html`<article class="message user" aria-label="You">
       ${edit && html`<button class="quiet" type="button" aria-label="Edit this message" title="Edit this message" onClick=${edit}><${Icon} name="edit" /></button>`}
       <div class="said">
+        <${Thumbnails} images=${message.images} />
         ${(message.files ?? []).map((file) => html`<${File} key=${file.name} file=${file} />`)}
         ${message.content && html`<${Question} text=${message.content} />`}
       </div>

@@ -7,10 +7,12 @@ import { Fit } from "./fit.js";
 import { bytes, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { nodeName, useLive } from "./live.js";
+import { can, capabilitiesOf, nodeName, useLive } from "./live.js";
 import { Loaded } from "./loaded.js";
 import { Problem, useAction } from "./problem.js";
 import { Pull } from "./pulls.js";
+
+const TAGS = { vision: "takes images", embedding: "embeddings", rerank: "reranker" };
 
 export function Models() {
   const { models } = useLive();
@@ -49,6 +51,7 @@ function Held({ model }) {
         <h3>${shortModel(model.model_id)}</h3>
         ${model.model_id.includes("/") && html`<p class="hint">${model.model_id}</p>`}
       </div>
+      ${capabilitiesOf(model.model_id).map((name) => TAGS[name] && html`<span class="tag">${TAGS[name]}</span>`)}
       <span class="figure">${bytes(model.file_bytes)}</span>
     </div>
     <p class="where">
@@ -56,7 +59,7 @@ function Held({ model }) {
       ${holders.map((id) => html`<span class="tag" key=${id}>${nodeName(id)}${id === nodeId && " (this node)"}${part(id)}</span>`)}
     </p>
     <div class="row actions">
-      <a class="button" href=${chatWith(model.model_id)}><${Icon} name="chat" />Chat</a>
+      ${can(model.model_id, "completion") && html`<a class="button" href=${chatWith(model.model_id)}><${Icon} name="chat" />Chat</a>`}
       <button type="button" aria-expanded=${open} onClick=${() => setOpen(!open)}>${isLoaded ? "Change …" : "Load …"}</button>
       ${(!isHere || part(nodeId)) && html`<${Pull} model=${model.model_id} label="Copy to this node" />`}
       ${isHere && html`<button type="button" class="quiet" aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>`}

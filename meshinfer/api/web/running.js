@@ -4,6 +4,8 @@ import { ask } from "./answer.js";
 import { find, save } from "./conversations.js";
 import { withFiles } from "./files.js";
 import { useEffect, useState } from "./html.js";
+import { urlOf } from "./images.js";
+import { can } from "./live.js";
 
 const SAVE_MS = 1000;
 const DRAW_MS = 40; // a person sees no difference at more than 25 drawings a second
@@ -41,7 +43,7 @@ export async function answer(conversation) {
   keep({ ...running.message, unfinished: true }); // it stays so if the page is closed
   tell();
   try {
-    await ask(body(conversation), controller.signal, (changes) => {
+    await ask(await body(conversation), controller.signal, (changes) => {
       running.message = { ...running.message, ...changes };
       if (Date.now() > savedAt + SAVE_MS) {
         keep({ ...running.message, phase: "", unfinished: true });
@@ -58,15 +60,24 @@ export async function answer(conversation) {
   return running.message;
 }
 
-function body({ model, messages, options }) {
+/** Its images come before its text. A model without vision only learns that there were some. */
+async function contentOf(message, model) {
+  const text = withFiles(message);
+  if (!message.images) return text;
+  const urls = await Promise.all(message.images.map((image) => can(model, "vision") && urlOf(image)));
+  const part = (url) => (url ? { type: "image_url", image_url: { url } } : { type: "text", text: "[image]\n" });
+  return [...urls.map(part), ...(text ? [{ type: "text", text }] : [])];
+}
+
+async function body({ model, messages, options }) {
   const system = options.system?.trim() ? [{ role: "system", content: options.system }] : [];
   const said = messages
     .filter((message) => message.role === "user" || message.content)
-    .map((message) => ({ role: message.role, content: withFiles(message) }));
+    .map(async (message) => ({ role: message.role, content: await contentOf(message, model) }));
   const given = Object.entries({ temperature: parseFloat(options.temperature), max_tokens: parseFloat(options.maxTokens) });
   return {
     model,
-    messages: [...system, ...said],
+    messages: [...system, ...(await Promise.all(said))],
     ...(options.isPrivate && { prompt_cache_retention: "in_memory" }),
     ...Object.fromEntries(given.filter(([, value]) => Number.isFinite(value))),
   };

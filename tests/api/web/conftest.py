@@ -37,6 +37,7 @@ QUIET = (
     "--no-first-run",
     "--disable-gpu",
 )
+FAKE_CAMERA = ("--use-fake-device-for-media-stream", "--use-fake-ui-for-media-stream")
 SCREENS: dict[str, ViewportSize] = {
     "wide": {"width": 1280, "height": 800},
     "narrow": {"width": 360, "height": 740},
@@ -70,11 +71,11 @@ class Node:
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._app(scope, receive, send)
 
-    def renew(self, home: Path, memory_bytes: int, settings: dict[str, Any]) -> None:
+    def renew(self, home: Path, memory_bytes: int, settings: dict[str, Any], kind: type[FakeBackend]) -> None:
         """Forget everything that was asked of the node."""
 
         def replace() -> None:
-            self.backend = FakeBackend(home, node_memory_bytes=memory_bytes)
+            self.backend = kind(home, node_memory_bytes=memory_bytes)
             self._app = make_app(self.backend, Settings(home, **settings))
             while self._jobs:
                 self._jobs.pop().cancel()
@@ -118,10 +119,10 @@ def nodes() -> Iterator[list[Node]]:
 def start_node(nodes: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Node]:
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))  # the page offers the models in it
 
-    def start(*, memory_bytes: int = GIB, **settings: Any) -> Node:
+    def start(*, memory_bytes: int = GIB, kind: type[FakeBackend] = FakeBackend, **settings: Any) -> Node:
         if not nodes or not nodes[-1].is_running:
             nodes.append(Node())
-        nodes[-1].renew(tmp_path, memory_bytes, settings)
+        nodes[-1].renew(tmp_path, memory_bytes, settings, kind)
         return nodes[-1]
 
     return start
@@ -142,7 +143,9 @@ class Tab:
         """Open the page as in a new browser."""
         self.close()
         self.page.set_viewport_size(SCREENS[screen])
-        self._tools.send("Storage.clearDataForOrigin", {"origin": node.url, "storageTypes": "cookies,local_storage"})
+        self._tools.send(
+            "Storage.clearDataForOrigin", {"origin": node.url, "storageTypes": "cookies,local_storage,indexeddb"}
+        )
         self.page.goto(f"{node.url}/{path}")
 
     def close(self) -> None:
@@ -157,7 +160,7 @@ def tab() -> Iterator[Tab]:
     if path is None:
         pytest.skip(f"no Chromium on the PATH (looked for {', '.join(PROGRAMS)})")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=QUIET)
+        browser = playwright.chromium.launch(executable_path=path, args=(*QUIET, *FAKE_CAMERA))
         context = browser.new_context(reduced_motion="reduce")
         context.set_default_timeout(PATIENCE_MS)
         expect.set_options(timeout=PATIENCE_MS)

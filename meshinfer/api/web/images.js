@@ -1,0 +1,85 @@
+// Images that a person adds to a question: `{id, name, url}`, with a data URL.
+//
+// Conversations hold only `{id, name}`. The URLs are in IndexedDB, because a few photos would fill the local storage that all texts share.
+
+const MOST_BYTES = 64 * 2 ** 20; // as in the API
+const MOST_PIXELS = 2048 * 2048; // the node scales larger images down, too; doing it here shortens every later request
+const SIGNATURES = {
+  png: /^\x89PNG/,
+  jpeg: /^\xff\xd8\xff/,
+  gif: /^GIF8[79]a/,
+  webp: /^RIFF.{4}WEBP/s,
+  heic: /^.{4}ftyp(hei[cxms]|hev[cxms]|m[is]f1)/s,
+};
+const unstored = new Map(); // id → URL: those of private chats, and those for which the browser has no space
+let database = null;
+
+/** The image in a file; null if it has none. Raises an Error that says why it cannot be used. */
+export async function readImage(file) {
+  const start = await file.slice(0, 16).arrayBuffer().catch(() => []);
+  const head = String.fromCharCode(...new Uint8Array(start));
+  const format = Object.keys(SIGNATURES).find((name) => SIGNATURES[name].test(head));
+  const bitmap = format || file.type.startsWith("image/") ? await createImageBitmap(file).catch(() => null) : null;
+  if (!format && !bitmap) return null;
+  if (!bitmap && format !== "heic") throw new Error(`${file.name} is damaged.`); // only Safari decodes HEIC
+  const isConverted = bitmap && (!format || bitmap.width * bitmap.height > MOST_PIXELS || file.size > MOST_BYTES);
+  const blob = isConverted ? await asJpeg(bitmap, bitmap.width, bitmap.height) : file.slice(0, file.size, `image/${format}`);
+  bitmap?.close();
+  if (blob.size > MOST_BYTES) throw new Error(`${file.name} has ${Math.ceil(blob.size / 2 ** 20)} MiB, and the limit is 64 MiB.`);
+  return { id: crypto.getRandomValues(new Uint32Array(2)).join("-"), name: file.name, url: await dataUrl(blob) };
+}
+
+/** A bitmap or the current frame of a video, with at most MOST_PIXELS. */
+export function asJpeg(source, width, height) {
+  const scale = Math.min(1, Math.sqrt(MOST_PIXELS / (width * height)));
+  const canvas = document.createElement("canvas");
+  [canvas.width, canvas.height] = [width, height].map((side) => Math.max(1, Math.floor(side * scale)));
+  const context = Object.assign(canvas.getContext("2d"), { fillStyle: "white", imageSmoothingQuality: "high" });
+  context.fillRect(0, 0, canvas.width, canvas.height);
+  context.drawImage(source, 0, 0, canvas.width, canvas.height);
+  return new Promise((resolve) => canvas.toBlob(resolve, "image/jpeg", 0.92));
+}
+
+function dataUrl(blob) {
+  return new Promise((resolve, reject) => {
+    const reader = Object.assign(new FileReader(), { onload: () => resolve(reader.result), onerror: () => reject(reader.error) });
+    reader.readAsDataURL(blob);
+  });
+}
+
+/** The form of an image in a conversation. */
+export function reference({ id, name, url }) {
+  if (url) unstored.set(id, url);
+  return { id, name };
+}
+
+/** null if the browser does not have it any more. */
+export async function urlOf({ id, url }) {
+  return url ?? unstored.get(id) ?? (await transact("readonly", (store) => store.get(id)).catch(() => null)) ?? null;
+}
+
+export async function storeImage({ id }) {
+  if (!unstored.has(id)) return;
+  await transact("readwrite", (store) => store.put(unstored.get(id), id)).then(
+    () => unstored.delete(id),
+    () => {}, // no space: it lasts until the page is closed
+  );
+}
+
+/** Remove an image from the browser's disk. With `isUsed`, the page keeps it. */
+export async function deleteImage(image, isUsed = false) {
+  if (isUsed) reference({ ...image, url: await urlOf(image) });
+  else unstored.delete(image.id);
+  await transact("readwrite", (store) => store.delete(image.id)).catch(() => {}); // then nothing was stored
+}
+
+async function transact(mode, act) {
+  database ??= new Promise((resolve, reject) => {
+    const request = indexedDB.open("meshinfer");
+    request.onupgradeneeded = () => request.result.createObjectStore("images");
+    Object.assign(request, { onsuccess: () => resolve(request.result), onerror: reject });
+  });
+  const transaction = (await database).transaction("images", mode);
+  const request = act(transaction.objectStore("images"));
+  return new Promise((resolve, reject) => Object.assign(transaction, { oncomplete: () => resolve(request.result), onabort: reject }));
+}
