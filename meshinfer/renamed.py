@@ -374,6 +374,7 @@ RENAMED = {
     "models.sources.hub_address:TAKEN_TYPES": "models.sources.quantisations:TAKEN_TYPES",
     "models.sources:SharingSource": "models.sources.choice:SharingSource",
     "models.sources:Source": "models.sources.choice:Source",
+    "cli.piped_text:whole_question": "retired.cli:whole_question",
     "models.parts:PieceVerifier": "retired.model_files:PieceVerifier",
     "models.parts:StoredPieces": "models.stored_pieces:StoredPieces",
     "models.parts:is_intact": "models.stored_pieces:is_intact",

@@ -70,6 +70,16 @@ def usable_context(url: str, api_key: str, model: str) -> int | None:
     return next((each.get("context_length") for each in _models(url, api_key) if each["model_id"] == model), None)
 
 
+def model_capabilities(url: str, api_key: str) -> dict[str, list[str]]:
+    """What each model of the mesh does: `completion`, `vision`, `embedding` or `rerank`. Empty if the agent does not report it."""
+    return {each["model_id"]: each.get("capabilities", []) for each in _models(url, api_key)}
+
+
+def embedders(url: str, api_key: str) -> set[str]:
+    """The mesh's embedding models and rerankers, which cannot chat."""
+    return {model for model, can in model_capabilities(url, api_key).items() if can and "completion" not in can}
+
+
 def _models(url: str, api_key: str) -> list[Any]:
     try:
         return get(url, api_key, "/models")["models"]

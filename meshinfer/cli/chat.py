@@ -2,8 +2,11 @@
 
 `run` first provides what is missing: it starts the agent and pulls the model.
 
-Standard input can hold a text to ask about:
+An embedding model prints the vector of the text instead.
 
+Standard input can hold a text or an image to ask about:
+
+    meshinfer chat MODEL "What is this?" < photo.jpg             image, then question
     cat report.txt | meshinfer chat MODEL "Summarise this."      text, then question
     meshinfer chat MODEL - < question.txt                        text alone
     while read -r line; do meshinfer chat MODEL "$line"; done < questions.txt
@@ -21,7 +24,7 @@ import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,7 +32,8 @@ import typer
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_lookup import agent_url, mesh_model
+from meshinfer.cli.agent_client import post
+from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.options import (
@@ -48,6 +52,7 @@ from meshinfer.cli.options import (
     model_or_path,
     time_limit,
 )
+from meshinfer.cli.prompt_images import image_format, user_message
 from meshinfer.cli.shell_completion import runnable_models
 from meshinfer.cli.streaming import (
     CONTINUATION_TOKENS,
@@ -62,7 +67,7 @@ from meshinfer.cli.streaming import (
     show_answer,
     terminal_page,
 )
-from meshinfer.cli.terminal import err, print_json
+from meshinfer.cli.terminal import err, out, print_json
 from meshinfer.system.terminal import has_input, is_terminal
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -73,7 +78,8 @@ _Prompt = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="PROMPT",
-        help="One question. Piped text is put before it; - stands for standard input. Without both, a conversation starts.",
+        help="One question, with the paths of any images. Piped text or a piped image is put before it; - stands for "
+        "standard input. Without both, a conversation starts.",
     ),
 ]
 _System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="System prompt.")]
@@ -108,6 +114,19 @@ SILENT_SECONDS = 10.0
 _STDIN = "-"
 
 
+@dataclass(frozen=True, slots=True)
+class Question:
+    """The arguments of a command, and what its standard input holds."""
+
+    typed: str
+    piped: str = ""
+    image: bytes = b""
+
+    @property
+    def text(self) -> str:
+        return "\n\n".join(part for part in (self.piped, self.typed) if part.strip())
+
+
 def chat(
     model: ModelArgument,
     prompt: _Prompt = None,
@@ -131,12 +150,15 @@ def chat(
     """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
     options = _format_options(answer_format)
     url = agent_url(api, home)
-    question = whole_question(prompt or [])
+    question = read_question(prompt or [])
     dials = Dials(url, api_key, mesh_model(url, api_key, model), max_tokens, temperature, seed)
     dials = replace(dials, options=options, keep_alive_seconds=keep_alive)
     if (engines := engine_wishes(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
         reserve(dials, context, concurrency, kv_cache, engines)
-    _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
+    if dials.model in embedders(url, api_key):
+        _embed(dials, question, as_json=as_json)
+    else:
+        _talk(dials, system, question, home, as_json=as_json, verbose=verbose)
 
 
 def run(
@@ -173,7 +195,7 @@ def run(
 
     options = _format_options(answer_format)
     only_loads = prompt == [""]  # as in Ollama
-    question = None if only_loads else whole_question(prompt or [])
+    question = None if only_loads else read_question(prompt or [])
     url = provide_agent(api, home, api_key)
     model = provide_model(
         model, url, api_key, home, must_fit=not experts_on_disk, form=form_for(engine, experts_on_disk)
@@ -185,6 +207,13 @@ def run(
     def load_and_talk() -> None:
         if engines or (context, concurrency, kv_cache) != (None, None, None):
             reserve(dials, context, concurrency, kv_cache, engines)
+        if model in embedders(url, api_key):
+            if only_loads:
+                preload(dials)
+                keep_loaded(dials, "/api/embed")
+            else:
+                _embed(dials, question, as_json=as_json)
+            return
         if question is None:
             preload(dials)
             if only_loads or keep_alive:  # 0 waits for the first response
@@ -211,8 +240,20 @@ def _format_options(answer_format: str | None) -> dict[str, Any]:
     raise typer.BadParameter("expected json, or the text of a JSON schema", param_hint="--format")
 
 
+def _embed(dials: Dials, question: Question | None, *, as_json: bool) -> None:
+    """Print the vector of a text, as Ollama does."""
+    if question is None or question.image:
+        raise BadInput(f"{dials.model} does not support chat", do=f'give it a text: `meshinfer run {dials.model} "…"`')
+    result = post(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
+    if as_json:
+        print_json(result)
+    else:
+        out.file.write(json.dumps(result["embeddings"][0], separators=(",", ":")) + "\n")
+    keep_loaded(dials, "/api/embed")
+
+
 def _talk(
-    dials: Dials, system: str | None, question: str | None, home: Path | None, *, as_json: bool, verbose: bool
+    dials: Dials, system: str | None, question: Question | None, home: Path | None, *, as_json: bool, verbose: bool
 ) -> None:
     messages: list[Message] = [{"role": "system", "content": system}] if system else []
     if question is None:
@@ -220,18 +261,18 @@ def _talk(
 
         converse(dials, messages, home, verbose=verbose)
         return
-    messages.append({"role": "user", "content": question})
+    messages.append(user_message(dials, question.typed, question.piped, question.image))
     if as_json:
         print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))
     else:
         show_answer(dials, messages, terminal_page())
 
 
-def whole_question(words: Sequence[str]) -> str | None:
-    """What to ask: the arguments and piped text. None if there is neither, and a person at the terminal.
+def read_question(words: Sequence[str]) -> Question | None:
+    """What to ask: the arguments, and piped text or a piped image. None if there is neither, and a person at the terminal.
 
     Raises:
-        BadInput: there is nothing to ask, or standard input is not text.
+        BadInput: there is nothing to ask, or standard input is neither text nor an image.
     """
     asked = [_text(os.fsencode(word), "the question") for word in words]
     reads_stdin = _STDIN in (asked[:1] + asked[-1:])
@@ -241,15 +282,17 @@ def whole_question(words: Sequence[str]) -> str | None:
     if reads_stdin or not question:
         if not reads_stdin and is_terminal(sys.stdin):
             return None
-        piped = _read()
+        content = sys.stdin.buffer.read()
     else:
-        piped = _read() if _brings_text() else ""
-    parts = [part for part in (piped.rstrip("\n") if question else piped, question) if part.strip()]
-    if not parts:
+        content = sys.stdin.buffer.read() if _brings_text() else b""
+    if image_format(content):
+        return Question(question, image=content)
+    piped = _text(content, "standard input")
+    if not (piped.strip() or question.strip()):
         raise BadInput(
             "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
         )
-    return "\n\n".join(parts)
+    return Question(question, piped.rstrip("\n") if question else piped)
 
 
 def _brings_text() -> bool:
@@ -272,10 +315,6 @@ def _brings_text() -> bool:
             soft_wrap=True,
         )
     return bool(ready)
-
-
-def _read() -> str:
-    return _text(sys.stdin.buffer.read(), "standard input")
 
 
 def _text(content: bytes, what: str) -> str:

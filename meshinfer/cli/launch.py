@@ -15,7 +15,7 @@ import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, usable_context
+from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
 from meshinfer.system.processes import replace_process
@@ -160,10 +160,11 @@ def launch(
 
 
 def models_to_use(url: str, api_key: str) -> list[str]:
-    """The loaded models, or all of the mesh if none is loaded."""
+    """The loaded language models, or all of the mesh if none is loaded."""
     instances = get(url, api_key, "/instance")["instances"]
-    loaded = sorted({each["model_id"] for each in instances if each["state"] != "broken"})
-    return loaded or sorted(each["id"] for each in get(url, api_key, "/v1/models")["data"])
+    others = embedders(url, api_key)
+    loaded = sorted({each["model_id"] for each in instances if each["state"] != "broken"} - others)
+    return loaded or sorted({each["id"] for each in get(url, api_key, "/v1/models")["data"]} - others)
 
 
 def _only_model(url: str, api_key: str) -> str:

@@ -25,7 +25,7 @@ from meshinfer.base.errors import (
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
-from meshinfer.cli.agent_lookup import agent_url
+from meshinfer.cli.agent_lookup import agent_url, model_capabilities
 from meshinfer.cli.cache import clear_in_home
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.options import (
@@ -79,6 +79,7 @@ def list_models(
     store = store_of(home)
     elsewhere, sizes, transfers = _mesh_models(api, home, api_key)
     forms = chosen_forms(None if transfers is None else agent_url(api, home), api_key, home)
+    capabilities = {} if transfers is None else model_capabilities(agent_url(api, home), api_key)
     if transfers is None:
         transfers = [{"node_name": "this node", **asdict(report)} for report in running_pulls(store.root)]
     rows: list[dict[str, Any]] = [
@@ -119,10 +120,15 @@ def list_models(
     rows.sort(key=lambda row: (not row["held"], "found" not in row))
     for row in rows:
         row["transfers"] = [each for each in transfers if each["model_id"] == row["id"]]
+        if capabilities.get(row["id"]):
+            row["capabilities"] = capabilities[row["id"]]
     if as_json:
         print_json(rows)
     else:
         out.print(models_table(rows), crop=False)
+
+
+_KINDS = {"vision": "takes images", "embedding": "embedding model", "rerank": "reranker"}
 
 
 def models_table(rows: list[dict[str, Any]]) -> Table:
@@ -148,6 +154,8 @@ def models_table(rows: list[dict[str, Any]]) -> Table:
             about = "on other nodes: `chat` uses it there, `pull` copies it to this one"
         elif not row["held"]:
             about = f"can be pulled{' as GGUF' if row.get('form') == 'gguf' else ''}: {about}"
+        kinds = [_KINDS[name] for name in row.get("capabilities", ()) if name in _KINDS]
+        about = "; ".join(filter(None, [*kinds, about]))
         table.add_row(named, size, "yes" if row["held"] else "", str(len(row["nodes"]) or ""), Text(about, style="dim"))
     return table
 

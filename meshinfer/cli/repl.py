@@ -19,11 +19,12 @@ from pydantic import ValidationError
 from meshinfer.api.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
-from meshinfer.cli.agent_lookup import mesh_model_ids, usable_context
+from meshinfer.cli.agent_lookup import embedders, mesh_model_ids, usable_context
 from meshinfer.cli.inventory import print_field, print_model
 from meshinfer.cli.line_editor import LineEditor, PrivateHistory, unquoted
 from meshinfer.cli.model_choice import model_among
 from meshinfer.cli.options import home_or_default
+from meshinfer.cli.prompt_images import readable_messages, user_message
 from meshinfer.cli.streaming import Dials, Message, reserve, show_answer, terminal_page
 from meshinfer.cli.terminal import Table, err, out, printable, show_error
 from meshinfer.system.file_names import is_refused
@@ -44,6 +45,7 @@ HELP = (
     ("/load NAME", "Continue a saved conversation, or start over with a model"),
     ("/clear", "Start over; /new does the same"),
     ("/bye", "End; Ctrl-D does the same"),
+    ("./photo.jpg", "Add an image: write its path in a message, or drag the file here"),
     ('""", Alt-Enter', "Write several lines"),
     ("Up, Ctrl-R, Tab", "Recall a message, search the history, complete a command"),
     ("Ctrl-C", "Stop a response"),
@@ -93,7 +95,7 @@ class _Saved(msgspec.Struct):
     """The file of a saved conversation."""
 
     model: str
-    messages: list[Message]
+    messages: list[dict[str, str | list[dict[str, Any]]]]
     max_tokens: int | None = None
     temperature: float | None = None
     seed: int | None = None
@@ -120,7 +122,8 @@ class Conversation:
     """The messages so far, and the settings of the next request."""
 
     def __init__(self, dials: Dials, messages: list[Message], home: Path | None, *, verbose: bool = False) -> None:
-        self.dials, self.messages = dials, list(messages)
+        self.dials = dials
+        self.messages: list[Message] = list(messages)
         self.history = PrivateHistory(home_or_default(home) / "chat-history")
         self._home, self._verbose, self._shows_speed = home, verbose, True
         self._saved = home_or_default(home) / "chats"
@@ -172,9 +175,9 @@ class Conversation:
                 return []
 
     def _ask(self, text: str) -> None:
-        asked, page = [*self.messages, {"role": "user", "content": text}], terminal_page()
+        asked, page = [*self.messages, user_message(self.dials, text)], terminal_page()
         try:
-            answer = show_answer(self.dials, asked, page, with_speed=self._shows_speed)
+            answer = show_answer(self.dials, readable_messages(self.dials, asked), page, with_speed=self._shows_speed)
         except KeyboardInterrupt:  # closing the stream has ended the response on all nodes
             err.print("Stopped.", style="dim")
             if page.text:
@@ -278,6 +281,8 @@ class Conversation:
                 raise UnknownModel(
                     f"the mesh has no model {name!r}", do=f"/list shows its models; `meshinfer pull {name}` gets one"
                 )
+            if model in embedders(self.dials.url, self.dials.api_key):
+                raise BadInput(f"{model} does not support chat: it only computes embeddings or relevance")
             self.dials = replace(self.dials, model=model, continues=False)
         _say(f"Talking to {self.dials.model}.")
 

@@ -34,7 +34,8 @@ REPAIR = (
 # mlx_lm.generate has the same limit. Models without a chat template seldom end by themselves.
 CONTINUATION_TOKENS = 100
 
-Message = dict[str, str]
+Message = dict[str, Any]
+"""As in OpenAI's API. With images, its content is a list of parts."""
 
 
 @dataclass
@@ -181,11 +182,11 @@ def reserve(
         err.print(note, soft_wrap=True)
 
 
-def keep_loaded(dials: Dials) -> None:
+def keep_loaded(dials: Dials, path: str = "/api/generate") -> None:
     """Tell the mesh when to unload the idle model, if the user has chosen that. Only Ollama's API has a field for it."""
     if (seconds := dials.keep_alive_seconds) is not None:
         wish = {"model": dials.model, "keep_alive": -1 if seconds == math.inf else seconds, "stream": False}
-        post(dials.url, dials.api_key, "/api/generate", wish)
+        post(dials.url, dials.api_key, path, wish)
 
 
 class Page:
@@ -271,6 +272,8 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
         try:
             return _stream_answer(dials, "/v1/chat/completions", dials.body(messages), page)
         except NoChatTemplate:
+            if not isinstance(messages[-1]["content"], str):  # a text to continue cannot have images
+                raise
             page.tell(f"{dials.model} has no chat template: it continues the text instead of answering")
     answer = _stream_answer(dials, "/v1/completions", dials.body_to_continue(messages), page)
     answer.is_continuation = True

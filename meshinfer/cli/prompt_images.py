@@ -1,0 +1,125 @@
+r"""Finds the images of a question: files that it names, as in Ollama, and an image on standard input.
+
+Terminals write a dragged file in many ways:
+
+    /tmp/my\ cat.png    '/tmp/my cat.png'    "C:\My Pictures\cat.png"    ~/cat.png    file:///tmp/my%20cat.png
+
+So the files that exist decide where a path begins. A path leaves the text. A bare name such as `cat.png` stays in it, because
+the sentence may need it.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_lookup import model_capabilities
+from meshinfer.cli.streaming import Dials, Message
+from meshinfer.cli.terminal import err, printable
+
+_SIGNATURES = {
+    "png": rb"\x89PNG",
+    "jpeg": rb"\xff\xd8\xff",
+    "gif": rb"GIF8[79]a",
+    "webp": rb"RIFF....WEBP",
+    "heic": rb"....ftyp(hei[cxms]|hev[cxms]|m[is]f1)",
+}
+_EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf])(?!\.?\w)", re.IGNORECASE)
+_START = re.compile(r"""(?<![^\s'"`(:,])\S""")
+_ROOTED = re.compile(r"""(?<![^\s'"])(~|\.{0,2}|[A-Za-z]:)[/\\](?:\\ |[^\s'"])+$""")
+_LONGEST_PATH = 1024
+
+
+def image_format(content: bytes) -> str:
+    """The format of an image file, such as `png`; empty for other content."""
+    return next((name for name, pattern in _SIGNATURES.items() if re.match(pattern, content, re.DOTALL)), "")
+
+
+def split_paths(text: str) -> tuple[str, list[Path], list[str]]:
+    """`text` without the paths of image files, these files, and the paths that name no file."""
+    rest, files, missing, copied = "", list[Path](), list[str](), 0
+    for extension in _EXTENSION.finditer(text):
+        end = extension.end()
+        first = max(copied, text.rfind("\n", 0, end) + 1, end - _LONGEST_PATH)
+        starts = (match.start() for match in _START.finditer(text, first, extension.start()))
+        found = next(((start, file) for start in starts for file in _files_named(text[start:end])), None)
+        if found is None:
+            missing += [match[0]] if (match := _ROOTED.search(text, first, end)) else []
+            continue
+        start, file = found
+        files.append(file)
+        if not re.search(r"[/\\](?! )", text[start:end]):
+            rest, copied = rest + text[copied:end], end
+            continue
+        is_quoted = start > copied and text[start - 1] in "'\"`" and text[end : end + 1] == text[start - 1]
+        rest, copied = rest + text[copied : start - is_quoted].rstrip(" "), end + is_quoted
+    return (rest + text[copied:]).strip() if files else text, list(dict.fromkeys(files)), missing
+
+
+def _files_named(written: str) -> Iterator[Path]:
+    names = [written, re.sub(r"\\(.)", r"\1", written.replace("'\\''", "'"))]
+    if written.startswith("file:///"):
+        names = [url2pathname(urlsplit(written).path)]
+    # Unlike pathlib, these raise no error for a name that is too long or an unknown user.
+    return (Path(name) for name in map(os.path.expanduser, names) if os.path.isfile(name))  # noqa: PTH113
+
+
+def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes = b"") -> Message:
+    """The message for a question. Only `typed` may name files: a piped document must not make us read any.
+
+    Raises:
+        BadInput: a named file cannot be read, or is not an image.
+    """
+    text, files, missing = split_paths(typed)
+    if (files or missing) and not takes_images(dials):
+        if files:
+            _note(f"{dials.model} takes no images, so it only gets the path. `meshinfer models` shows which do.")
+        text, files, missing = typed, [], []
+    for name in missing:
+        _note(f"There is no file {name}, so it is sent as text.")
+    images = [*([piped_image] if piped_image else []), *map(_read, files)]
+    text = "\n\n".join(part for part in (piped, text) if part.strip())
+    if not images:
+        return {"role": "user", "content": text}
+    urls = (f"data:image/{image_format(image)};base64,{base64.b64encode(image).decode()}" for image in images)
+    parts = [{"type": "image_url", "image_url": {"url": url}} for url in urls]
+    return {"role": "user", "content": [*parts, *([{"type": "text", "text": text}] if text else [])]}
+
+
+def takes_images(dials: Dials) -> bool:
+    """True also if that is unknown: the agent then rejects the images."""
+    capabilities = model_capabilities(dials.url, dials.api_key).get(dials.model)
+    return not capabilities or "vision" in capabilities
+
+
+def readable_messages(dials: Dials, messages: Sequence[Message]) -> list[Message]:
+    """The messages, without their images if the model takes none. A conversation can change its model."""
+    if all(isinstance(each["content"], str) for each in messages) or takes_images(dials):
+        return list(messages)
+    _note(f"{dials.model} does not see the images of this conversation.")
+    return [each if isinstance(each["content"], str) else {**each, "content": _text_of(each)} for each in messages]
+
+
+def _text_of(message: Message) -> str:
+    return "\n".join(part.get("text", "[image]") for part in message["content"])
+
+
+def _read(file: Path) -> bytes:
+    try:
+        content = file.read_bytes()
+    except OSError as error:
+        raise BadInput(f"{file} cannot be read: {error.strerror}") from error
+    if not image_format(content):
+        raise BadInput(f"{file} is not an image", expected="PNG, JPEG, WebP, GIF or HEIC")
+    _note(f"Added image {file}.")
+    return content
+
+
+def _note(text: str) -> None:
+    err.print(printable(text), style="dim", soft_wrap=True)
