@@ -177,7 +177,7 @@ function Messages({ messages, writing, again, fix, begin, edit }) {
     if (follows.current) toEnd();
   });
   const last = messages.at(-1);
-  return html`<div class="messages" ref=${area} onScroll=${onScroll} tabindex="0" role="group" aria-label="Messages">
+  return html`<div class="messages" ref=${area} onScroll=${onScroll} onLoadCapture=${() => follows.current && toEnd()} tabindex="0" role="group" aria-label="Messages">
     ${messages.length === 0 ? html`<${Welcome} begin=${begin} />` : html`<h1 class="hidden">${title({ messages })}</h1>`}
     ${messages.map(
       (message, index) => html`<${Message}
