@@ -281,7 +281,7 @@ async def run_agent(
                 nursery.start_soon(spreading.run, name="shares")
                 nursery.start_soon(_refresh_card, own_card, store, parts, transfers, mesh.topology, name="refresh card")
                 nursery.start_soon(_give_way, pieces, right_of_way, serving, name="give way")
-                nursery.start_soon(keep_renewed, store, name="older models")
+                nursery.start_soon(keep_renewed, store, parts, name="older models")
                 nursery.start_soon(speed_probe.run, name="speed probe")
                 nursery.start_soon(memory.run, name="usable memory")
                 nursery.start_soon(keep_spare_copies, serving.this_node, files.copy_layers, name="spare copies")

@@ -30,7 +30,7 @@ import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -70,6 +70,7 @@ from meshinfer.models.pieces import (
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.stored_pieces import StoredRanges, read_piece
 from meshinfer.models.verification import VerifiedPieces
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.files import (
     HOLE_BYTES,
     allocated_bytes,
@@ -389,6 +390,14 @@ class PartStore:
         with self._lock:
             part = self._open[root] = ModelPart(root, info, index, is_new=is_new)
         return part
+
+    def replace_card(self, part: ModelPart, card: ModelCard) -> None:
+        """Give a part a newer description of the same files."""
+        with self._beginning, disk_errors(self.root):
+            if self._read(part.root) is part:  # otherwise it was deleted, or has just been described again
+                info = replace(part.info, card=card)
+                write_description(part.root / "index", info, part.index)
+                part.info = info
 
     def free_bytes(self, in_use: Collection[str]) -> int:
         """Disk space that `evict_to_fit` can provide."""

@@ -2,7 +2,7 @@
 
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
 So is one that does not say what its recurrent layers compute, or which layers share a KV cache, or that lacks the MTP
-head of its files.
+head or the vision encoder of its files.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description.
@@ -11,7 +11,9 @@ model is served with its old description.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -19,11 +21,13 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.mtp import FAMILIES, head_files
+from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
 from meshinfer.models.manifest import has_code
+from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import cancellable
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import ModelCard, VisionCard
 from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
@@ -38,7 +42,25 @@ def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
     """Whether the card is outdated, or there is no index of pieces. Models with code have none: they are copied whole."""
     if not info.card.revision and info.card.model_type in FAMILIES and head_files(store.path(info.card.model_id)):
         return True
+    if info.card.vision is None and _vision_of(store.path(info.card.model_id), info.card):
+        return True
     return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code(info))
+
+
+def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:
+    if card.model_type not in VISION_FAMILIES or card.embedder:
+        return None
+    return vision_card(directory, card.layer_count, card.hidden_size, card.vocab_size)
+
+
+def renew_parts(parts: PartStore) -> None:
+    """Add vision encoders to the cards of `parts`. Each part has the configs and headers that this takes. Blocks."""
+    for part in parts.all():
+        try:
+            if part.info.card.vision is None and (vision := _vision_of(part.files, part.info.card)):
+                parts.replace_card(part, replace(part.info.card, vision=vision))
+        except (MeshinferError, OSError) as error:
+            log.warning("the description of a part of %s cannot be updated: %s", part.info.card.model_id, error)
 
 
 def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = describe) -> tuple[ModelId, ...]:
@@ -60,6 +82,8 @@ def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = d
     return tuple(renewed)
 
 
-async def keep_renewed(store: ModelStore) -> None:
-    """Run `renew_all` in a thread. The thread ends soon after this is cancelled."""
+async def keep_renewed(store: ModelStore, parts: PartStore | None = None) -> None:
+    """Run `renew_parts` and `renew_all` in a thread. The thread ends soon after this is cancelled."""
+    if parts is not None:
+        await trio.to_thread.run_sync(renew_parts, parts, abandon_on_cancel=True)
     await trio.to_thread.run_sync(renew_all, store, cancellable(ProgressObserver()), abandon_on_cancel=True)
