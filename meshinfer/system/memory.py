@@ -198,17 +198,18 @@ def _usage(pid: int, word: int) -> int:
     return 0 if failed else words[word]
 
 
-def map_large_blocks(least_bytes: int = 512 * 1024) -> None:
+def map_large_blocks(least_bytes: int = 512 * 1024, kept_bytes: int = 8 * 1024**2) -> None:
     """Have glibc map each large block separately: it then grows without a copy, and returns to the system when it is freed.
 
     By default glibc soon takes blocks of up to 32 MiB from its heaps. A runner with four sessions then holds 20 to 50 MiB of
-    freed memory between arrays, and an agent copies a growing request body in its event loop.
+    freed memory between arrays, and an agent copies a growing request body in its event loop. `kept_bytes` may stay free
+    at the end of a heap.
     """
     if sys.platform == "win32":  # its heap does so by itself
         return
     with suppress(AttributeError):  # another libc
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, least_bytes)
-        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 8 * 1024**2)
+        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, kept_bytes)
 
 
 def anonymous_mappings() -> set[tuple[int, int]]:

@@ -21,6 +21,7 @@ from meshinfer.engine.mlx.platform import Platform, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.embedders import embedder_settings
 from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.system.memory import map_large_blocks
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
@@ -39,8 +40,9 @@ _FREED_BUFFERS_BYTES = 256 * 1024**2
 this much. More would exceed the memory that the seat was promised."""
 _FREED_BUFFERS_BYTES_ON_CPU = 8 * 1024**2
 """On a CPU, new buffers cost next to nothing. This is enough for decode steps."""
-_FREED_BUFFERS_BYTES_OF_EMBEDDER = 48 * 1024**2
-"""The arrays of a small encoder's step. With less, each layer takes new pages from the system."""
+_EMBEDDER_HEAP_BYTES = 32 * 1024**2
+"""On a CPU, an embedder's arrays up to this size reuse the heap. MLX reuses only buffers of equal size, and each step has
+other sizes, so page faults would take a tenth of the time."""
 
 
 class MlxEngine(Engine):
@@ -142,8 +144,10 @@ class MlxEngine(Engine):
         from meshinfer.engine.mlx.embedding.embedder import load_embedder
         from meshinfer.engine.mlx.memory import bound_freed_buffers
 
-        bound_freed_buffers(_FREED_BUFFERS_BYTES_OF_EMBEDDER)
-        return load_embedder(Path(load.model_path), load.placement.model_id, platform, progress, files_pending)
+        bound_freed_buffers(0 if platform.is_cpu else _FREED_BUFFERS_BYTES // 4)
+        embedder = load_embedder(Path(load.model_path), load.placement.model_id, platform, progress, files_pending)
+        map_large_blocks(_EMBEDDER_HEAP_BYTES, _EMBEDDER_HEAP_BYTES)
+        return embedder
 
     def rebind(self, load: LoadSeat) -> None:
         if self._stepper is not None and self._stepper.draft is not None and not load.placement.draft:

@@ -43,6 +43,15 @@ array elementwise(const char* name, mx::Stream s, std::vector<array> in, Functio
 bool is_ours_in_float32(const array& x, mx::Stream s) { return is_ours(x, s) && x.dtype() == mx::float32; }
 bool is_number(const array& a) { return a.ndim() == 0 && a.dtype() == mx::float32 && !a.is_tracer(); }
 
+// x, if `a` is x * (1 + erf(x / sqrt(2))) and not computed yet; else null.
+const array* argument_of_doubled_gelu(const array& a) {
+  if (!is_unevaluated(a, "Multiply")) return nullptr;
+  const array *const x = &a.inputs()[0], *const error = operand(&a.inputs()[1], "Add", 1);
+  if (!error || !is_unevaluated(*error, "Erf") || !is_unevaluated(error->inputs()[0], "Divide")) return nullptr;
+  const std::vector<array>& quotient = error->inputs()[0].inputs();
+  return quotient[0].id() == x->id() && is_constant(quotient[1], 1.41421356f) ? x : nullptr;
+}
+
 }  // namespace
 
 namespace mlx::core {
@@ -67,6 +76,14 @@ array erf(const array& x, StreamOrDevice device) {
   const Stream s = to_stream(device);
   if (!is_ours_in_float32(x, s)) return mlx(x, s);
   return elementwise("Erf", s, {x}, [](Floats v, float) { return kernels::erf(v); });
+}
+
+// The last of the five steps of mlx.nn.gelu. They become one.
+array divide(const array& a, const array& b, StreamOrDevice device) {
+  static const auto mlx = original(&divide);
+  const Stream s = to_stream(device);
+  const array* const x = is_ours_in_float32(a, s) && is_number(b) && is_constant(b, 2) ? argument_of_doubled_gelu(a) : nullptr;
+  return x ? elementwise("Gelu", s, {*x}, [](Floats v, float) { return exact_gelu(v); }) : mlx(a, b, s);
 }
 
 array exp(const array& x, StreamOrDevice device) {

@@ -38,6 +38,8 @@ inline Floats erf(Floats x) {
   return with_sign_of(x, magnitude(1.0f - p * t * exp(-size * size)));
 }
 
+inline Floats exact_gelu(Floats x) { return x * (0.5f + 0.5f * erf(x * 0.70710678f)); }
+
 // log(exp(x) + exp(y)); softplus has y = 0. log(1 + e) is 2 atanh(e / (2 + e)), whose series converges fast for e <= 1.
 inline Floats log_add_exp(Floats x, Floats y) {
   const Floats e = unbounded_exp(x == y ? Floats{} : -magnitude(x - y)), s = e / (2.0f + e);

@@ -75,6 +75,8 @@ def _errors() -> dict[str, float]:
         compare(mode, keys, mx.clip(keys, k - mx.abs(k).max() / steps, k + mx.abs(k).max() / steps))
     x = mx.random.normal((5, 96))
     compare("rms_norm", mx.fast.rms_norm(x, None, 1e-5), x * mx.rsqrt((x * x).mean(axis=-1, keepdims=True) + 1e-5))
+    centred = x - x.mean(axis=-1, keepdims=True)
+    compare("layer_norm", mx.fast.layer_norm(x, None, None, 1e-5), mx.fast.rms_norm(centred, None, 1e-5))
     for function in (mx.sigmoid, mx.tanh, mx.erf, mx.exp):  # MLX computes float64 itself
         compare("activations", function(x), function(x.astype(mx.float64)).astype(mx.float32))
     x, taps = mx.random.normal((1, 9, 70)), mx.random.normal((70, 4, 1))

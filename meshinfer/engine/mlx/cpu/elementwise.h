@@ -18,6 +18,19 @@ inline void rms_norm(const float* x, const float* weight, float epsilon, float* 
   else for (i = 0; i < n; ++i) out[i] = x[i] * factor;
 }
 
+// `weight` and `bias` may be null.
+inline void layer_norm(const float* x, const float* weight, const float* bias, float epsilon, float* out, int n) {
+  Floats sums{};
+  int i = 0;
+  for (; i + W <= n; i += W) sums += load(x + i);
+  float total = sum(sums);
+  for (; i < n; ++i) total += x[i];
+  const float mean = total / n;
+  for (i = 0; i < n; ++i) out[i] = x[i] - mean;
+  rms_norm(out, weight, epsilon, out, n);
+  if (bias) for (i = 0; i < n; ++i) out[i] += bias[i];
+}
+
 // ACTIVATION(gate) * up
 template <Floats (*ACTIVATION)(Floats)>
 inline void activated_times(const float* gate, const float* up, float* out, int64_t n) {

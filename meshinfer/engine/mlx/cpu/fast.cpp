@@ -1,4 +1,4 @@
-// MLX's fused operations: attention, RMS norm and rotary positions.
+// MLX's fused operations: attention, norms and rotary positions.
 #include "attention.h"
 #include "capture.h"
 #include "elementwise.h"
@@ -96,6 +96,31 @@ array rms_norm(const array& x, const std::optional<array>& weight, float epsilon
           kernels::rms_norm(x.read(i, space.data()), w, epsilon, to + (int64_t)i * x.length, x.length);
       });
       result.end(to);
+    };
+  });
+}
+
+array layer_norm(const array& x, const std::optional<array>& weight, const std::optional<array>& bias, float epsilon,
+                 StreamOrDevice device) {
+  const Stream s = to_stream(device);
+  const auto fits = [&](const std::optional<array>& a) { return !a || (a->shape() == Shape{x.shape(-1)} && is_ours(*a, s)); };
+  if (!is_ours(x, s) || x.dtype() != float32 || !fits(weight) || !fits(bias)) {
+    static const auto mlx = original(&layer_norm);
+    return mlx(x, weight, bias, epsilon, s);
+  }
+  std::vector<array> in{x};
+  for (const auto& each : {weight, bias})
+    if (each) in.push_back(in_order(astype(*each, float32, s), s));
+  const bool scales = weight.has_value(), shifts = bias.has_value();
+  return Operation::make("LayerNorm", s, x.shape(), float32, std::move(in), [=](const std::vector<array>& in, array& out) {
+    const float *const w = scales ? in[1].data<float>() : nullptr, *const b = shifts ? in.back().data<float>() : nullptr;
+    return [=, x = Rows(in[0]), results = out.data<float>()] {
+      in_parts(x.count, x.length, [&](int first, int end) {
+        for (int i = first; i < end; ++i) {
+          float* const to = results + (int64_t)i * x.length;
+          kernels::layer_norm(x.read(i, to), w, b, epsilon, to, x.length);
+        }
+      });
     };
   });
 }

@@ -53,6 +53,17 @@ inline bool is_unevaluated(const mx::array& a, const char* primitive) {
   return a.has_primitive() && a.status() == mx::array::unscheduled && !std::strcmp(a.primitive().name(), primitive);
 }
 
+inline bool is_constant(const mx::array& a, float number) {
+  if (is_unevaluated(a, "Broadcast")) return is_constant(a.inputs()[0], number);
+  return a.ndim() == 0 && a.dtype() == mx::float32 && a.status() == mx::array::available && *a.data<float>() == number;
+}
+
+// The other operand, if `a` is this operation with this number and not computed yet; else null.
+inline const mx::array* operand(const mx::array* a, const char* operation, float number) {
+  if (!a || !is_unevaluated(*a, operation)) return nullptr;
+  return is_constant(a->inputs()[0], number) ? &a->inputs()[1] : is_constant(a->inputs()[1], number) ? &a->inputs()[0] : nullptr;
+}
+
 // An operation that MLX schedules like its own. MLX calls `prepare` when inputs and output have memory, and schedules the
 // function that it returns.
 class Operation : public mx::Primitive {

@@ -229,17 +229,6 @@ const array* argument_of_silu(const array& a) {
   return is_silu ? &a.inputs()[0] : nullptr;
 }
 
-bool is_constant(const array& a, float number) {
-  if (is_unevaluated(a, "Broadcast")) return is_constant(a.inputs()[0], number);
-  return a.ndim() == 0 && a.dtype() == mx::float32 && a.status() == array::available && *a.data<float>() == number;
-}
-
-// The other operand, if `a` is this operation with this number and not computed yet; else null.
-const array* operand(const array* a, const char* operation, float number) {
-  if (!a || !is_unevaluated(*a, operation)) return nullptr;
-  return is_constant(a->inputs()[0], number) ? &a->inputs()[1] : is_constant(a->inputs()[1], number) ? &a->inputs()[0] : nullptr;
-}
-
 // x, if `a` is mlx.nn.gelu_approx(x) and not computed yet; else null.
 const array* argument_of_gelu(const array& a) {
   if (!is_unevaluated(a, "Multiply")) return nullptr;

@@ -31,7 +31,7 @@ from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES, TOKENIZER
 from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.wire.embeddings import EmbedderInput
 
-CPU_STEP_TOKENS = 1024
+CPU_STEP_TOKENS = 512
 GPU_STEP_TOKENS = 4096
 """Larger steps need more memory, and on a CPU their arrays leave the caches."""
 

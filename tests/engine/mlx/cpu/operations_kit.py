@@ -213,6 +213,27 @@ def rms_norm(inputs: Inputs, activations: str) -> Results:
     return results
 
 
+def layer_norm(inputs: Inputs) -> Results:
+    results: Results = {}
+    for width in (1, 8, 100, 576):
+        x, weight, bias = inputs.normal(2, 40, width) + 3, inputs.normal(width), inputs.normal(width, dtype=mx.float16)
+        for kind, given in enumerate(product((None, weight), (None, bias))):
+            results[f"{width} wide, parameters {kind}"] = mx.fast.layer_norm(x, *given, 1e-5)
+    for layout, x in layouts_of(inputs, 7, 100):
+        results[layout] = mx.fast.layer_norm(x, inputs.normal(100), inputs.normal(100), 1e-3)
+    return results
+
+
+def exact_gelu(inputs: Inputs) -> Results:
+    """The formula of `nn.gelu`, and others that look like it."""
+    results: Results = {}
+    for rows in (1, 400):
+        x, y = inputs.normal(rows, 100) * 3, inputs.normal(rows, 100)
+        for name, (inner, root, last) in enumerate([(x, 2**0.5, 2), (y, 2**0.5, 2), (x, 1.5, 2), (x, 2**0.5, 3)]):
+            results[f"{rows} rows, formula {name}"] = x * (1 + mx.erf(inner / root)) / last
+    return results
+
+
 def rope(inputs: Inputs, traditional: bool, activations: str) -> Results:
     results: Results = {}
     rotate = partial(mx.fast.rope, traditional=traditional)
@@ -424,6 +445,8 @@ def _cases() -> Iterator[tuple[str, Callable[[Inputs], Results]]]:
             kind = f"attention over other {dtype} caches, {length} queries"
             yield kind, partial(attention_over_other_caches, keys=dtype, length=length)
     yield "gelu(x) * y", gelu_gate
+    yield "exact gelu", exact_gelu
+    yield "layer_norm", layer_norm
     yield "large arrays", large_arrays
     yield "experts of a cube", gather_with_a_cube
     for mask, width in product(MASKS, WIDTHS):

@@ -61,3 +61,11 @@ def test_a_gated_layer_is_one_operation(activation: Callable[[mx.array], mx.arra
     x, gate, up = inputs.normal(rows, 64), inputs.normal(96, 64), inputs.normal(96, 64)
     mx.export_to_dot(graph, activation(x @ gate.T) * (x @ up.T))
     assert re.findall(r'label ="(\w+)"', graph.getvalue()) == ["GatedLinear"]
+
+
+@pytest.mark.skipif(uses_gpu_path(), reason="`mx.compile` hides the steps of an activation")
+@pytest.mark.parametrize("rows", [1, 600])
+def test_the_exact_gelu_is_one_operation(rows: int) -> None:
+    graph = io.StringIO()
+    mx.export_to_dot(graph, nn.gelu(Inputs("gelu").normal(rows, 64)))
+    assert re.findall(r'label ="(\w+)"', graph.getvalue()) == ["Gelu"]
