@@ -15,7 +15,7 @@ from contextlib import suppress
 from meshinfer.api.model_names import mesh_name, model_with_part
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import EDITIONS, KNOWN, forms_named, in_held_form, parse_model_name
+from meshinfer.models.catalogue import EDITIONS, KNOWN, KNOWN_EMBEDDERS, forms_named, in_held_form, parse_model_name
 from meshinfer.models.ollama_names import LATEST
 
 
@@ -67,6 +67,8 @@ def model_to_get(name: str, held: Collection[str], elsewhere: Collection[str] = 
         return found or model_id
     if found := whole_name(name, held):
         return found
+    if any(id_or_name(name) == known.model_id for known in KNOWN_EMBEDDERS):
+        return parse_model_name(name, held)
     if (tagged := id_or_name(name)) in aliases.values():
         return tagged
     pullable = [alias for alias, model_id in aliases.items() if in_held_form(model_id, held) not in held]

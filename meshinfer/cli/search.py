@@ -42,14 +42,14 @@ def search(
     The fit is estimated from the size of the weights. `meshinfer plan MODEL` computes it exactly, with the speed.
     """
     from meshinfer.cli.forms import chosen_forms
-    from meshinfer.models.catalogue import KNOWN
+    from meshinfer.models.catalogue import ALL_KNOWN
     from meshinfer.models.sources.hub_search import has_words, search_hub, search_words
 
     wanted = search_words(" ".join(words))
     if not any(char.isalnum() for word in wanted for char in word):
         raise BadInput("there is nothing to search for", expected="parts of a name, such as `qwen3.5 9b`")
     rooms = _rooms(api, home, api_key)
-    listed = [known for known in KNOWN if has_words(wanted, f"{known.alias} {known.model_id} {known.about}")]
+    listed = [known for known in ALL_KNOWN if has_words(wanted, f"{known.alias} {known.model_id} {known.about}")]
     forms = chosen_forms(None if _THIS_MACHINE in rooms else agent_url(api, home), api_key, home) if listed else {}
     rows = {
         str(each.model_id): _row(each.model_id, each.size_bytes, rooms, alias=each.alias, about=each.about)

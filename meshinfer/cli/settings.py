@@ -285,11 +285,11 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
     if not names:
         return []
     from meshinfer.cli.model_choice import id_or_name, model_among
-    from meshinfer.models.catalogue import KNOWN
+    from meshinfer.models.catalogue import ALL_KNOWN
 
     held = _held(home)
     models = list(dict.fromkeys(parse_model_id(model_among(id_or_name(name), held)) for name in names))
-    known = {*held, *(each.model_id for each in KNOWN)}
+    known = {*held, *(each.model_id for each in ALL_KNOWN)}
     for model in models:
         if model not in known:
             warning = (

@@ -48,9 +48,9 @@ def runnable_models(context: typer.Context, incomplete: str) -> list[str]:
 
 def known_models(incomplete: str) -> list[tuple[str, str]]:
     """The models that can be pulled by a short name, with what they are for."""
-    from meshinfer.models.catalogue import KNOWN  # noqa: PLC0415 - takes 0.2 s
+    from meshinfer.models.catalogue import ALL_KNOWN  # noqa: PLC0415 - takes 0.2 s
 
-    return [(model.alias, model.about) for model in KNOWN if model.alias.startswith(incomplete)]
+    return [(model.alias, model.about) for model in ALL_KNOWN if model.alias.startswith(incomplete)]
 
 
 def _stored(home: Path) -> list[str]:

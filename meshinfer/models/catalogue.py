@@ -22,7 +22,7 @@ from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.models.formats.gguf_architectures import VERDICTS
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
-from meshinfer.models.ollama_names import LATEST, models_named
+from meshinfer.models.ollama_names import LATEST, models_named, ollama_id
 from meshinfer.models.sources.hub_address import repository_of
 from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_tags, with_tag
 from meshinfer.models.store import ModelStore
@@ -45,12 +45,26 @@ class KnownModel:
     about: str
 
 
-_LISTED = tomllib.loads(files("meshinfer.models").joinpath("catalogue.toml").read_text(encoding="utf-8"))["models"]
-KNOWN = tuple(KnownModel(row["alias"], ModelId(row["model_id"]), row["size_bytes"], row["about"]) for row in _LISTED)
+def _known(rows: Iterable[Mapping[str, Any]]) -> tuple[KnownModel, ...]:
+    return tuple(KnownModel(row["alias"], ModelId(row["model_id"]), row["size_bytes"], row["about"]) for row in rows)
+
+
+_FILE = tomllib.loads(files("meshinfer.models").joinpath("catalogue.toml").read_text(encoding="utf-8"))
+_LISTED = _FILE["models"]
+KNOWN = _known(_LISTED)
+"""The language models."""
+KNOWN_EMBEDDERS = _known(_FILE["embedders"])
+"""Only a whole name selects one, so a part of a name never gives a chat an embedder."""
+ALL_KNOWN = (*KNOWN, *KNOWN_EMBEDDERS)
+_EMBEDDER_BY_NAME = {
+    name: known
+    for known, row in zip(KNOWN_EMBEDDERS, _FILE["embedders"], strict=True)
+    for name in (known.alias, *(f"{known.alias}:{tag}" for tag in row.get("tags", ())))
+}
 EDITIONS: Mapping[str, int] = {row["alias"]: row["edition"] for row in _LISTED}
 """For each alias, the edition of the list that added it."""
 
-_BY_NAME = {name.casefold(): known for known in KNOWN for name in (known.alias, known.model_id)}
+_BY_NAME = {name.casefold(): known for known in ALL_KNOWN for name in (known.alias, known.model_id)}
 
 
 def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
@@ -184,7 +198,7 @@ def catalogue(store: ModelStore, chosen: Mapping[str, ModelId] | None = None) ->
         about += _lacking(store, model_id)
         stored.append(CatalogueEntry(model_id, alias, held=True, size_bytes=model.file_bytes, about=about))
     available: list[CatalogueEntry] = []
-    for known in KNOWN:
+    for known in ALL_KNOWN:
         model_id = chosen.get(known.alias) or in_held_form(known.model_id, held)
         size_bytes, about = known.size_bytes, known.about
         if model_id in _FORM_BY_ID:
@@ -214,6 +228,8 @@ def parse_model_name(text: str, held: Collection[str] = ()) -> ModelId:
         return ModelId(text)
     if forms := forms_named(text):
         return next(filter(None, (held_as(form.model_id, held) for form in forms)), forms[0].model_id)
+    if known := _EMBEDDER_BY_NAME.get(text.casefold()):  # Ollama's own file of this name is the same model
+        return next((each for each in (known.model_id, ollama_id(text)) if each and each in held), known.model_id)
     if known := _BY_NAME.get(text.casefold()):
         return known.model_id
     if found := held_as(text, held):
@@ -235,7 +251,7 @@ def resolve(text: str, store: ModelStore | None = None) -> ModelId:
         return model_id
     if len(meant := held_named(text, held)) == 1:
         return meant[0]
-    names = {name.casefold(): name for name in (*held, *(known.alias for known in KNOWN))}
+    names = {name.casefold(): name for name in (*held, *(known.alias for known in ALL_KNOWN))}
     near = [names[match] for match in get_close_matches(text.casefold(), list(names), n=3, cutoff=0.4)]
     raise UnknownModel(
         f"no model is called {text!r}",

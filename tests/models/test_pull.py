@@ -20,7 +20,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.models.catalogue import KNOWN, catalogue, not_in_mesh, resolve
+from meshinfer.models.catalogue import ALL_KNOWN, KNOWN, catalogue, not_in_mesh, parse_model_name, resolve
 from meshinfer.models.progress import CHUNK_BYTES, Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull, source_for
 from meshinfer.models.sources import local_files
@@ -118,7 +118,7 @@ def test_the_error_for_a_missing_model_advises_a_pull_where_possible(name: str, 
 def test_each_entry_of_the_catalogue_is_unique_and_has_a_source() -> None:
     data = tomllib.loads(files("meshinfer.models").joinpath("catalogue.toml").read_text())
     assert {row["source"] for row in data["models"]} == data["sources"].keys()
-    assert all(resolve(known.alias) == resolve(known.model_id) == known.model_id for known in KNOWN)
+    assert all(resolve(known.alias) == resolve(known.model_id) == known.model_id for known in ALL_KNOWN)
     assert len({known.model_id for known in KNOWN}) == len(KNOWN)
     assert list(KNOWN) == sorted(KNOWN, key=lambda known: known.size_bytes)
 
@@ -140,14 +140,23 @@ def test_ollamas_names_select_models_of_the_catalogue(name: str, alias: str) -> 
     assert resolve(name) == resolve(alias)
 
 
+def test_ollamas_name_of_an_embedder_means_the_model_at_hand() -> None:
+    minilm = "sentence-transformers/all-MiniLM-L6-v2"
+    assert resolve("all-minilm") == resolve("all-minilm:latest") == resolve("all-minilm:l6-v2") == minilm
+    assert parse_model_name("all-minilm", ["ollama/all-minilm"]) == "ollama/all-minilm"
+    assert parse_model_name("all-minilm", ["ollama/all-minilm", minilm]) == minilm
+    with pytest.raises(BadInput):
+        resolve("qwen3-embedding:8b")
+
+
 def test_the_catalogue_lists_stored_models_first(store: ModelStore, tmp_path: Path) -> None:
-    assert [entry.held for entry in catalogue(store)] == [False] * len(KNOWN)
+    assert [entry.held for entry in catalogue(store)] == [False] * len(ALL_KNOWN)
     pull(str(write_tiny_model(tmp_path / "tiny")), store, ignore, "smollm2-135m", describe=describe_tiny)
     pull(str(write_tiny_model(tmp_path / "tiny")), store, ignore, "a/b", describe=describe_tiny)
     first, second, *others = catalogue(store)
     assert (first.model_id, first.held, first.about) == ("a/b", True, f"from directory {tmp_path / 'tiny'}")
     assert (second.model_id, second.alias, second.held) == ("smollm2-135m", "smollm2-135m", True)
-    assert {entry.model_id for entry in others} == {known.model_id for known in KNOWN[1:]}
+    assert {entry.model_id for entry in others} == {known.model_id for known in ALL_KNOWN[1:]}
 
 
 def test_the_catalogue_lists_unfinished_pulls(store: ModelStore, tmp_path: Path) -> None:

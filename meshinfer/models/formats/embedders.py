@@ -108,7 +108,7 @@ def embedder_settings(directory: Path, name: str = "") -> EmbedderSettings | Non
         return EmbedderSettings("rerank", (pooling,), max_tokens, "classifier")
     if "Pooling" not in kinds and is_causal and (named_task == "rerank" or "LogitScore" in kinds):
         return EmbedderSettings("rerank", ("lasttoken",), max_tokens, "yes_no")
-    if modules and not re.fullmatch(r"Transformer( Pooling)?( Dense)*( Normalize)?", " ".join(kinds)):
+    if modules and not re.fullmatch(r"Transformer( Pooling( Dense)*( Normalize)?)?", " ".join(kinds)):
         raise BadInput(
             f"this embedding model has steps that are not implemented: {', '.join(kinds)[:200]}",
             expected="Transformer, Pooling, then optionally Dense and Normalize",
