@@ -7,6 +7,7 @@ So the caller needs no event loop, and its own work cannot delay the node's hear
 from __future__ import annotations
 
 import atexit
+import base64
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any, Self
 
-from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
+from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, PeerLost
 from meshinfer.cli.agent_client import (
     events_in,
     get,
@@ -149,13 +150,14 @@ class Node:
     def generate(
         self,
         model: str,
-        prompt: str | Sequence[Mapping[str, str]],
+        prompt: str | Sequence[Mapping[str, Any]],
         *,
         max_tokens: int | None = None,
         temperature: float | None = None,
         seed: int | None = None,
         on_text: Callable[[str], object] | None = None,
         store_cache: bool = True,
+        images: Sequence[str | Path | bytes] = (),
     ) -> Completion:
         """Generate a chat response. The model is downloaded, placed and loaded if necessary.
 
@@ -167,8 +169,11 @@ class Node:
             seed: makes sampling repeatable.
             on_text: called with each piece of text as it arrives. An exception from it cancels the request.
             store_cache: False keeps the conversation's KV cache off the disks of all nodes.
+            images: paths or contents of image files. They come before the text of the last message.
         """
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else [dict(one) for one in prompt]
+        if images and messages:
+            messages[-1] = _with_images(messages[-1], images)
         model = provide_model(model, self.url, self.api_key, self._home)
         body = Dials(self.url, self.api_key, model, max_tokens, temperature, seed).body(messages)
         del body["truncation"]  # a program should learn that its conversation is too long
@@ -187,6 +192,21 @@ class Node:
 
     def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
         return get(self.url, self.api_key, path, params)
+
+
+def _with_images(message: Mapping[str, Any], images: Sequence[str | Path | bytes]) -> dict[str, Any]:
+    parts: list[Any] = []
+    for image in [images] if isinstance(images, str | bytes | Path) else images:
+        try:
+            file = image if isinstance(image, bytes) else Path(image).expanduser().read_bytes()
+        except OSError as error:
+            raise BadInput(f"the image {image} cannot be read: {error.strerror}") from error
+        parts.append({"type": "image_url", "image_url": {"url": f"data:;base64,{base64.b64encode(file).decode()}"}})
+    content = message.get("content") or []
+    return {
+        **message,
+        "content": [*parts, *([{"type": "text", "text": content}] if isinstance(content, str) else content)],
+    }
 
 
 def start_node(home: str | Path | None = None) -> Node:

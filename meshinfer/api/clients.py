@@ -36,6 +36,12 @@ class Client:
     windows_hint: str = ""
     shell: Shell = "sh"
     """The shell of the commands in `hint`."""
+    for_images: tuple[str, str] | None = None
+    """A text in the template, and what replaces it for a model that takes images."""
+
+    def with_images(self) -> Client:
+        """The texts for a model that takes images."""
+        return replace(self, template=self.template.replace(*self.for_images)) if self.for_images else self
 
     def for_shell(self, shell: Shell) -> Client:
         """The texts for a user of this shell."""
@@ -222,6 +228,10 @@ wire_api = "responses\"""",
         f"{_AGENT_HINT}",
         windows_hint="In one step: meshinfer launch opencode. These lines belong in "
         rf"%USERPROFILE%\.config\opencode\opencode.json. {_AGENT_HINT}",
+        for_images=(
+            '{ "limit"',
+            '{ "attachment": true, "modalities": { "input": ["text", "image"], "output": ["text"] }, "limit"',
+        ),
     ),
     "qwen-code": Client(
         "Qwen Code",
@@ -274,6 +284,7 @@ Model:        {model}""",
     roles: [chat, edit]""",
         "These lines belong in ~/.continue/config.yaml.",
         windows_hint=r"These lines belong in %USERPROFILE%\.continue\config.yaml.",
+        for_images=("[chat, edit]", "[chat, edit]\n    capabilities: [image_input]"),
     ),
     "cline": Client(
         "Cline",
@@ -284,6 +295,7 @@ API Key:               {key}
 Model ID:              {model}
 Context Window Size:   {context}""",
         _AGENT_HINT,
+        for_images=("{context}", "{context}\nSupports Images:       on"),
     ),
     "zed": Client(
         "Zed",
@@ -302,6 +314,10 @@ Context Window Size:   {context}""",
         f"settings of LLM providers. {_AGENT_HINT}",
         windows_hint=r"These lines belong in %APPDATA%\Zed\settings.json. Start Zed with $env:MESHINFER_API_KEY = {key}; zed, "
         f"or enter the key in its settings of LLM providers. {_AGENT_HINT}",
+        for_images=(
+            "{context}",
+            '{context}, "capabilities": { "tools": true, "images": true, "parallel_tool_calls": false, "prompt_cache_key": false }',
+        ),
     ),
     "vscode": Client(
         "VS Code (Copilot Chat)",
@@ -326,6 +342,7 @@ Context Window Size:   {context}""",
   }
 ]""",
         f"These lines belong in the file that the command Chat: Open Language Models (JSON) opens. {_AGENT_HINT}",
+        for_images=('"vision": false', '"vision": true'),
     ),
 }
 """By the name that `meshinfer connect` takes."""
