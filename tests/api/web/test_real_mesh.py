@@ -17,6 +17,10 @@ from meshinfer.base.errors import PeerLost
 from meshinfer_testing.real_agents.agent_group import agent_group
 from meshinfer_testing.real_agents.machines import OneMachine
 from meshinfer_testing.small_model import small_model_store
+from tests.api.web.test_images import hand_over
+from tests.e2e.command import meshinfer
+from tests.e2e.mesh import IS_EXACT, MODEL
+from tests.e2e.vision_mesh import picture, reference, smolvlm, vision_mesh
 
 QUESTION = "What are three benefits of walking every day?"
 LONG_MS = 120_000
@@ -65,3 +69,22 @@ def test_an_answer_goes_on_in_the_page_when_a_node_is_killed(open_page: Callable
             page.screenshot(path=tmp_path / "chat.png")
             panels.get_by_role("link", name="Mesh").click()
             expect(page.get_by_role("heading", name="carol lost")).to_be_visible()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("screen", ["wide"])
+def test_smolvlm_sees_an_image_from_the_page_and_from_the_terminal(open_page: Callable[..., Any], tmp_path: Path):
+    source, circle, question = smolvlm(tmp_path / "source"), picture("circle", "red"), "What color is it?"
+    file = tmp_path / "my circle.png"
+    file.write_bytes(circle)
+    with vision_mesh(tmp_path, source) as mesh, open_page(mesh.agents["beta"]) as page:
+        hand_over(page, "paste", file.name, circle)
+        _ask(page, question)
+        expect(page.get_by_role("button", name="Try again")).to_be_visible(timeout=LONG_MS)
+        page.screenshot(path=tmp_path / "image.png")
+        shown = page.get_by_role("article").last.locator(".markdown").inner_text().strip()
+        printed = meshinfer("chat", MODEL, f"{question} '{file}'", "--api", mesh.url("alpha"))
+    assert "red" in shown.lower()
+    assert "red" in printed.stdout.lower(), printed.stderr
+    assert shown == printed.stdout.strip() == reference(source, circle, question, 64)[0].strip() or not IS_EXACT
