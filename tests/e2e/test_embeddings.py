@@ -99,7 +99,9 @@ def test_langchain_indexes_and_queries_a_folder(mesh: LocalMesh, tmp_path: Path,
     else:
         options = {"base_url": f"{url}/v1", "api_key": "unused", "check_embedding_ctx_length": False}
         embeddings = module.OpenAIEmbeddings(model=EMBEDDER, **options)
-    notes = {f"note{number}.txt": f"Meeting {number} is about the budget of team {number % 7}." for number in range(300)}
+    notes = {
+        f"note{number}.txt": f"Meeting {number} is about the budget of team {number % 7}." for number in range(300)
+    }
     for name, text in (FOLDER | notes).items():
         (tmp_path / name).write_text(text, encoding="utf-8")
     files = sorted(tmp_path.glob("*.txt"))
