@@ -26,7 +26,6 @@ from meshinfer.wire.images import Image
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 slow = pytest.mark.slow
 
 WORKLOAD = Workload(context_tokens=512, concurrency=2)
@@ -79,7 +78,9 @@ def bystander(cluster: Cluster) -> SimNode:
     return next(node for node in cluster.live() if node.node_id not in placement_of(cluster).node_ids)
 
 
-async def test_two_images_share_no_cache_and_a_second_turn_encodes_nothing() -> None:
+async def test_two_images_share_no_cache_and_a_second_turn_encodes_nothing(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with mesh_of(3) as cluster:
         origin = cluster.nodes[0]
         assert await ask(cluster, origin, TEXT, CAT, TEXT) == 0
@@ -89,7 +90,7 @@ async def test_two_images_share_no_cache_and_a_second_turn_encodes_nothing() -> 
         assert encoded(cluster) == [CAT, DOG]
 
 
-async def test_layouts_place_the_model_with_its_usual_pool_and_are_kept() -> None:
+async def test_layouts_place_the_model_with_its_usual_pool_and_are_kept(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4) as cluster:
         sessions, model_id = cluster.nodes[0].serving.sessions, cluster.model.model_id
         sizes = [(20, 2), (5, 1), (20, 2)]
@@ -101,7 +102,7 @@ async def test_layouts_place_the_model_with_its_usual_pool_and_are_kept() -> Non
         assert await sessions.image_layouts(model_id, WORKLOAD, [(7, 1)]) == [exact_layout(7, 1)]
 
 
-async def test_a_model_without_an_encoder_has_no_layouts() -> None:
+async def test_a_model_without_an_encoder_has_no_layouts(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(1, layers=2, encoder=None) as cluster:
         with pytest.raises(BadInput, match="does not accept images"):
             await cluster.nodes[0].serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(20, 2)])
@@ -109,7 +110,7 @@ async def test_a_model_without_an_encoder_has_no_layouts() -> None:
 
 @slow
 @pytest.mark.parametrize("fault", ["kill", "stop"])
-async def test_layouts_outlast_the_loss_of_the_first_stage(fault: str) -> None:
+async def test_layouts_outlast_the_loss_of_the_first_stage(autojump_clock: trio.testing.MockClock, fault: str) -> None:
     async with mesh_of(4) as cluster:
         await ask(cluster, cluster.nodes[0], TEXT)
         sessions = bystander(cluster).serving.sessions
@@ -120,7 +121,9 @@ async def test_layouts_outlast_the_loss_of_the_first_stage(fault: str) -> None:
 
 @pytest.mark.parametrize("seat", [0, pytest.param(1, marks=slow), pytest.param(2, marks=slow)])
 @pytest.mark.parametrize("moment", ["encoding", pytest.param("decode", marks=slow)])
-async def test_a_response_continues_whichever_stage_is_lost(seat: int, moment: str) -> None:
+async def test_a_response_continues_whichever_stage_is_lost(
+    autojump_clock: trio.testing.MockClock, seat: int, moment: str
+) -> None:
     large = exact_image(b"large", 21, 10)
     async with mesh_of(4) as cluster, trio.open_nursery() as nursery:
         await ask(cluster, cluster.nodes[0], (1,))
@@ -142,7 +145,7 @@ async def test_a_response_continues_whichever_stage_is_lost(seat: int, moment: s
         assert seat == 0 or encoded(cluster).count(CAT) == 1
 
 
-async def test_others_decode_while_an_image_is_encoded() -> None:
+async def test_others_decode_while_an_image_is_encoded(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4) as cluster, trio.open_nursery() as nursery:
         origin, times = cluster.nodes[0], list[float]()
         await ask(cluster, origin, (1,))
@@ -155,7 +158,7 @@ async def test_others_decode_while_an_image_is_encoded() -> None:
 
 
 @slow
-async def test_a_slow_encoder_is_no_hang() -> None:
+async def test_a_slow_encoder_is_no_hang(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4) as cluster, trio.open_nursery() as nursery:
         origin = cluster.nodes[0]
         await ask(cluster, origin, (1,))
@@ -167,7 +170,7 @@ async def test_a_slow_encoder_is_no_hang() -> None:
         assert [each.epoch for each in origin.instances()] == [1]
 
 
-async def test_a_broken_or_cancelled_image_ends_only_its_session() -> None:
+async def test_a_broken_or_cancelled_image_ends_only_its_session(autojump_clock: trio.testing.MockClock) -> None:
     endless = exact_image(b"endless", 2, 150)
     async with mesh_of(2, layers=4) as cluster, trio.open_nursery() as nursery:
         origin = cluster.nodes[0]
@@ -185,7 +188,7 @@ LARGE_ENCODER = replace(SMALL_ENCODER, weights=TensorBytes(12 * MIB))
 """It does not fit on a node with three layers."""
 
 
-async def test_an_instance_gets_its_encoder_with_the_first_image_and_after_a_repair() -> None:
+async def test_an_instance_gets_a_missing_encoder_also_after_a_repair(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=3, encoder=LARGE_ENCODER) as cluster:
         await ask(cluster, cluster.nodes[0], TEXT)
         assert not placement_of(cluster).vision
@@ -207,7 +210,9 @@ async def test_an_instance_gets_its_encoder_with_the_first_image_and_after_a_rep
 
 
 @slow
-async def test_a_request_with_images_prefers_the_instance_with_an_encoder() -> None:
+async def test_a_request_with_images_prefers_the_instance_with_an_encoder(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with mesh_of(3, layers=3, encoder=LARGE_ENCODER) as cluster:
         origin, (one, *others) = cluster.nodes[0], [node.node_id for node in cluster.nodes]
         for nodes, images in ((one,), False), (tuple(others), True):
@@ -220,7 +225,7 @@ async def test_a_request_with_images_prefers_the_instance_with_an_encoder() -> N
 
 
 @slow
-async def test_a_pool_makes_room_for_the_encoder_once_its_long_session_has_ended() -> None:
+async def test_an_idle_pool_shrinks_for_the_encoder(autojump_clock: trio.testing.MockClock) -> None:
     encoder = replace(SMALL_ENCODER, weights=TensorBytes(8 * MIB))
     async with mesh_of(1, layers=2, encoder=encoder, kv_elements=512) as cluster:
         origin = cluster.nodes[0]
