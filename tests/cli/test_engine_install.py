@@ -275,3 +275,13 @@ def test_the_real_wheel_comes_from_an_index_and_passes_its_trial(index: Index, t
     target = ["--no-deps", "--no-index", "--target", str(tmp_path / "site")]
     subprocess.run([sys.executable, "-m", "pip", "install", *target, str(wheel)], check=True)
     assert list((tmp_path / "site" / "llama_cpp" / "lib").glob("*llama*"))
+
+
+@pytest.mark.parametrize(("names", "installs"), [(["libllama.so"], 2), (["libllama.so", "libmtmd.so"], 1)])
+def test_a_build_without_mtmd_is_replaced(index: Index, installed, monkeypatch, names: list[str], installs: int):
+    index.add("cu130", "cuda")
+    run()
+    monkeypatch.setattr(install, "_libraries", lambda: [Path(name) for name in names])
+    monkeypatch.setattr(install, "free_libraries", list)
+    assert run().exit_code == 0
+    assert installed == [LlamaBackend.CUDA] * installs

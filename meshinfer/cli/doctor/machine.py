@@ -152,6 +152,7 @@ def devices(home: Path) -> list[Finding]:
 
 def llama_devices(home: Path) -> list[Finding]:
     """The devices on which llama.cpp would compute. Nothing without that engine."""
+    from meshinfer.cli.engine.install import lacks_mtmd  # noqa: PLC0415
     from meshinfer.serving.machine.device_choice import choose_devices  # noqa: PLC0415
     from meshinfer.serving.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
 
@@ -160,6 +161,10 @@ def llama_devices(home: Path) -> list[Finding]:
         return []
     found, warning = trio.run(find_devices)
     findings = [Finding("llama.cpp", warning.what, warning.do, "notice" if found else "bad")] if warning else []
+    if lacks_mtmd():
+        findings.append(
+            Finding("llama.cpp", "this build cannot read images", "run `meshinfer engine install`", "notice")
+        )
     free = {each.device_id: each.free_bytes for each in found}
     for device in choose_devices(found, device_rules(here)):
         text = f"computes on {device.name} ({device.backend})"

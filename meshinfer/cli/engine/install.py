@@ -85,9 +85,18 @@ def _libraries() -> list[Path]:
     return list(Path(str(installed.locate_file("llama_cpp/lib"))).glob("*")) if installed else []
 
 
+def lacks_mtmd() -> bool:
+    """Whether a build is installed that cannot encode images."""
+    libraries = _libraries()
+    return bool(libraries) and not any("mtmd" in path.name for path in libraries)
+
+
 def _working_backend(*, is_chosen: bool) -> LlamaBackend | None:
-    """The installed backend, unless it has stopped working, such as after an update of CUDA or with another GPU."""
+    """The installed backend, unless it lacks mtmd or has stopped working, such as after an update of CUDA or with another GPU."""
     if (backend := installed_backend()) is not None:
+        if lacks_mtmd():
+            err.print(f"The installed {backend} build cannot read images, so it is replaced.", soft_wrap=True)
+            return None
         try:
             wheels.try_library(needs_gpu=_needs_gpu(backend, is_chosen=is_chosen))
         except MeshinferError as error:
