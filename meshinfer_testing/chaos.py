@@ -154,6 +154,8 @@ class Scenario:
     """The prompts have several blocks of KV cache, and share the first ones."""
     is_recurrent: bool = False
     """The model's caches cannot be truncated, so it needs snapshots."""
+    has_images: bool = False
+    """The prompts begin with two images, of which they share the first. The second is bidirectional."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,12 +345,23 @@ def cache_scenarios() -> tuple[Scenario, ...]:
         "middle leaves, and kill its backup during the move": (leave, Fault("kill", "backup", "placing")),
         "middle leaves, and stop its backup during the move": (leave, Fault("stop", "backup", "placing", 10.0)),
     }
+    with_images = {name: faults[name] for name in ("kill first", "damaged replicas, and kill middle")} | {
+        "kill first at prefill": (Fault("kill", "first", "prefill"),),
+        "first leaves": (Fault("leave", "first"),),
+    }
     return tuple(
         Scenario(
-            f"{kind} blocks: {name}", made, nodes=6, outlasts=leave in made, has_blocks=True, is_recurrent=is_recurrent
+            f"{kind} {content}: {name}",
+            made,
+            nodes=6,
+            outlasts=any(fault.deed == "leave" for fault in made),
+            has_blocks=True,
+            is_recurrent=is_recurrent,
+            has_images=content == "images",
         )
         for kind, is_recurrent in (("dense", False), ("recurrent", True))
-        for name, made in faults.items()
+        for content, chosen in (("blocks", faults), ("images", with_images))
+        for name, made in chosen.items()
     )
 
 

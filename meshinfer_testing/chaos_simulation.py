@@ -36,12 +36,14 @@ from meshinfer.testing.clocks import (
 )
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.testing.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
 from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
 from meshinfer.testing.machines import as_gguf, with_mixed_engines
 from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, replays
 from meshinfer.topology.placement import DIRECT
 from meshinfer.transport.certificates import fingerprint
+from meshinfer.wire.images import Image
 from meshinfer.wire.messages import LEASE, Place
 from meshinfer.wire.requests import Finished, Generated, Waiting
 from meshinfer_testing.chaos import (
@@ -104,6 +106,7 @@ def play(
         model = model_card((8 * MIB,) * 8, tensor_degrees=(scenario.stages,) if form.strategy == "tensor" else ())
         if scenario.is_recurrent:
             model = replace(model, layers=tuple(replace(layer, state_elements=16) for layer in model.layers))
+        model = replace(model, vision=SMALL_ENCODER) if scenario.has_images else model
         model = as_gguf(model) if form.mixes_engines else model
         channels = () if form.channel == DIRECT else (form.channel,)
         others = [replace(model, model_id=SECOND_MODEL, digest="5e" * 24)] if scenario.evicts else []
@@ -240,23 +243,30 @@ class _Run:
         prompt = tuple(range(index, index + (LONG_PROMPT_TOKENS if is_long else PROMPT_TOKENS)))
         if self.scenario.has_blocks:
             prompt = (*range(BLOCKS_PROMPT_TOKENS // 2), *range(index, index + BLOCKS_PROMPT_TOKENS // 2))
+        images = (exact_image(b"all", 70, 3), exact_image(b"%d" % index, 191, 1)) if self.scenario.has_images else ()
+        prompt = prompt[-BLOCKS_PROMPT_TOKENS // 4 :] if images else prompt
         seed = self.seed + index
         name = CLIENTS[index]
         if index:
             await trio.sleep(random.Random(seed).uniform(0, 0.5))  # noqa: S311 - it replays
-        answer = ObservedAnswer(name, exact_answer(prompt, seed, count), DEADLINE_SECONDS, shared_time())
+        answer = ObservedAnswer(
+            name, exact_answer(exact_prompt(*images, prompt)[0], seed, count), DEADLINE_SECONDS, shared_time()
+        )
         self.answers.append(answer)
         if origin.node_id in self.dead:  # the connection is refused
             answer.origin_was_lost, answer.error, answer.ended_at = True, "connection", shared_time()
             return
-        await self._ask(answer, origin, prompt, seed)
+        await self._ask(answer, origin, prompt, seed, images)
 
-    async def _ask(self, answer: ObservedAnswer, origin: SimNode, prompt: tuple[int, ...], seed: int) -> None:
+    async def _ask(
+        self, answer: ObservedAnswer, origin: SimNode, prompt: tuple[int, ...], seed: int, images: Sequence[Image] = ()
+    ) -> None:
         """Ask and record the events of the answer, as the HTTP API would."""
         model_id = SECOND_MODEL if self.scenario.evicts and answer.client in CLIENTS[::2] else None
         request = self.cluster.request(
             prompt, len(answer.expected), seed, DEADLINE_SECONDS, model_id=model_id, workload=self.workload
         )
+        request = with_prompt(request, *images, prompt)
         if answer.client == "first":
             self._session = request.session_id
         with origin.clocks.worn(), trio.CancelScope() as connection:

@@ -142,6 +142,13 @@ def test_faults_of_the_prefix_cache_keep_the_promises(name: str) -> None:
     assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("form", OTHER_FORMS, ids=[form.title for form in OTHER_FORMS])
+def test_images_keep_the_promises_in_tensor_groups_and_rings(form: Form) -> None:
+    outcome = play(WITH_BLOCKS["dense images: kill first"], 0, form=form)
+    assert outcome.violations == (), f"{outcome.replay}\n" + "\n".join(outcome.violations)
+
+
 @pytest.mark.parametrize("form", OTHER_FORMS, ids=[form.title for form in OTHER_FORMS])
 @pytest.mark.parametrize("name", slow_except(IN_OTHER_FORMS, QUICK_FORMS))
 def test_tensor_groups_and_rings_keep_the_promises(name: str, form: Form) -> None:

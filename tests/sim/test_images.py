@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -14,13 +15,14 @@ import trio.testing
 
 from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.base.units import MIB
-from meshinfer.planning.model_card import TensorBytes, VisionCard
+from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.exact_images import BROKEN, SMALL_ENCODER, exact_image, exact_layout, with_prompt
 from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.images import Image
 from meshinfer.wire.messages import Place
@@ -168,6 +170,39 @@ async def test_a_slow_encoder_is_no_hang(autojump_clock: trio.testing.MockClock)
             phases = [event.phase async for event in events if isinstance(event, Waiting)]
         assert set(phases) == {"prefill"}
         assert [each.epoch for each in origin.instances()] == [1]
+
+
+@slow
+async def test_a_repair_waits_for_a_long_slice(autojump_clock: trio.testing.MockClock) -> None:
+    async with mesh_of(3, layers=4) as cluster, trio.open_nursery() as nursery:
+        await ask(cluster, cluster.nodes[0], (1,))
+        cluster.fabric.speed = replace(SPEED, slice_seconds=90.0)
+        nursery.start_soon(ask, cluster, bystander(cluster), exact_image(b"cat", 20, 1), TEXT)
+        await cluster.until(lambda: bool(encoded(cluster)))
+        cluster.kill(node_at(cluster, 1))
+
+
+@slow
+async def test_clearing_the_cache_drops_features(autojump_clock: trio.testing.MockClock) -> None:
+    async with mesh_of(2, layers=4) as cluster:
+        origin = cluster.nodes[0]
+        await ask(cluster, origin, CAT, TEXT)
+        assert origin.serving.cache is not None
+        await origin.serving.cache.clear(ALL_MODELS, None)
+        assert await ask(cluster, origin, CAT, TEXT) == 0
+        assert encoded(cluster) == [CAT, CAT]
+
+
+@slow
+async def test_an_mtp_head_drafts_after_an_image(autojump_clock: trio.testing.MockClock) -> None:
+    model = model_card((8 * MIB,) * 4, vision=SMALL_ENCODER, mtp=MtpCard(TensorBytes(MIB), 0))
+    cluster = Cluster(random.Random(1), memory_bytes=NODE_BYTES, model=model, equip=partial(replace, uses_mtp=True))
+    async with cluster.running(2):
+        request = request_of(cluster, TEXT, CAT, TEXT, tokens=30)
+        async with cluster.nodes[0].serving.sessions.generate(request) as events:
+            generated = [event async for event in events if isinstance(event, Generated)]
+    assert tuple(each.token_id for each in generated) == exact_answer(request.prompt_ids, 7, 30)
+    assert any(each.drafts and each.drafts.proposed_by_mtp for each in generated)
 
 
 async def test_a_broken_or_cancelled_image_ends_only_its_session(autojump_clock: trio.testing.MockClock) -> None:

@@ -416,6 +416,22 @@ def test_a_runner_on_cuda_may_compile_kernels_but_not_freeze_or_hang() -> None:
     assert looks(frozen, 82, FLOOR_SECONDS) is not None
 
 
+@pytest.mark.parametrize(("slice_seconds", "state"), [(590.0, "ready"), (610.0, "failed")])
+def test_a_slice_of_the_vision_encoder_may_take_minutes(book: SeatLedger, slice_seconds: float, state: str) -> None:
+    for number in range(2 * STUCK_BEATS):
+        book.runner_said(KEY, replace(beat(slice_seconds), is_encoding=True), HEARTBEAT_SECONDS * number)
+        book.look_at_runners(HEARTBEAT_SECONDS * number)
+    assert states(book) == [state]
+
+
+@pytest.mark.parametrize(("silent_seconds", "state"), [(4.0, "ready"), (6.0, "failed")])
+def test_a_vision_encoder_that_loads_may_hold_the_gil(book: SeatLedger, silent_seconds: float, state: str) -> None:
+    book.runner_said(KEY, replace(beat(0.1), is_encoding=True), 0.0)
+    for number in range(int(silent_seconds / LOOK_SECONDS)):
+        book.look_at_runners(LOOK_SECONDS * number)
+    assert states(book) == [state]
+
+
 @pytest.mark.parametrize(("block_seconds", "state"), [(12.0, "ready"), (15.0, "failed")])
 def test_a_restore_from_disk_may_take_seconds_for_each_block(
     book: SeatLedger, block_seconds: float, state: str
