@@ -157,7 +157,15 @@ def also_accepting(
     return ConfigDict(json_schema_extra=add)
 
 
-_PART = {"type": "object", "required": ["type"], "properties": {"type": {"type": "string"}, "text": {"type": "string"}}}
+_PART_FIELDS = {
+    "type": {"type": "string"},
+    "text": {"type": "string"},
+    "image_url": {
+        "description": "Of OpenAI's type `image_url`: an object with a data URL in `url`, and optionally `detail`."
+    },
+    "source": {"description": "Of Anthropic's type `image`: an object with base64 in `data`."},
+}
+_PART = {"type": "object", "required": ["type"], "properties": _PART_FIELDS}
 TextContent = Annotated[Any, WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": _PART}]})]
 """Text, or a list of parts. Only for descriptions: the parts are checked when they are converted."""
 

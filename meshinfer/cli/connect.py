@@ -8,7 +8,7 @@ import typer
 
 from meshinfer.api.clients import AGENT_CONTEXT, CLIENTS, EXAMPLE_MODEL
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_lookup import agent_url, mesh_model, usable_context
+from meshinfer.cli.agent_lookup import agent_url, mesh_model, model_capabilities, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import err, out
 from meshinfer.system.programs import user_shell
@@ -45,6 +45,8 @@ def connect(
     context = usable_context(url, api_key, chosen) or AGENT_CONTEXT
     values = {"address": url, "model": chosen, "key": api_key or "unused", "context": str(context)}
     known = known.for_shell(user_shell())
+    if "vision" in model_capabilities(url, api_key).get(chosen, ()):
+        known = known.with_images()
     out.print(known.lines(values), soft_wrap=True)
     if known.hint:
         err.print(f"\n{known.advice(values)}", soft_wrap=True)

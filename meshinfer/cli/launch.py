@@ -15,7 +15,7 @@ import typer
 
 from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, usable_context
+from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities, usable_context
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption
 from meshinfer.cli.terminal import Steps, err
 from meshinfer.system.processes import replace_process
@@ -38,6 +38,7 @@ class Served:
     key: str
     model: str
     context_tokens: int
+    takes_images: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,11 +92,12 @@ def _codex(served: Served) -> Start:
 def _opencode(served: Served) -> Start:
     model = f"meshinfer/{served.model}"
     limit = {"context": served.context_tokens, "output": min(_ANSWER_TOKENS, served.context_tokens // 4)}
+    images = {"attachment": True, "modalities": {"input": ["text", "image"], "output": ["text"]}}
     provider = {
         "npm": "@ai-sdk/openai-compatible",
         "name": "meshinfer",
         "options": {"baseURL": f"{served.address}/v1", "apiKey": served.key},
-        "models": {served.model: {"limit": limit}},
+        "models": {served.model: {"limit": limit, **(images if served.takes_images else {})}},
     }
     configuration = {"model": model, "small_model": model, "provider": {"meshinfer": provider}}
     return Start({"OPENCODE_CONFIG_CONTENT": json.dumps(configuration)})
@@ -186,4 +188,5 @@ def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
     with Steps() as steps:
         instance = Loader(url, api_key, model).ready({"model_id": model, "context": context}, suits, steps.tell)
     usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
-    return Served(url, api_key or "unused", model, min(context or usable, usable))
+    takes_images = "vision" in model_capabilities(url, api_key).get(model, ())
+    return Served(url, api_key or "unused", model, min(context or usable, usable), takes_images)

@@ -101,6 +101,26 @@ def test_codex_and_opencode_get_valid_configurations():
     assert content["provider"]["meshinfer"]["options"] == {"baseURL": "http://127.0.0.1:1234/v1", "apiKey": KEY}
 
 
+@pytest.mark.parametrize("takes_images", [False, True])
+def test_opencode_learns_whether_the_model_takes_images(takes_images: bool):
+    start = CODING_AGENTS["opencode"].start(Served("http://127.0.0.1:1234", KEY, "m", 20000, takes_images))
+
+    model = json.loads(start.environment["OPENCODE_CONFIG_CONTENT"])["provider"]["meshinfer"]["models"]["m"]
+    assert ("image" in model.get("modalities", {}).get("input", ())) == takes_images
+
+
+@pytest.mark.parametrize("name", [name for name, client in CLIENTS.items() if client.for_images])
+def test_connect_declares_that_a_model_takes_images(name: str, agent: ScriptedAgent):
+    says_loaded(agent, loaded("their/model"))
+    outputs: list[str] = []
+    for capabilities in (["completion"], ["completion", "vision"]):
+        agent.says("/models", {"models": [{"model_id": "their/model", "capabilities": capabilities}]})
+        outputs.append(CliRunner().invoke(app, ["connect", name, "--api", agent.url]).stdout)
+
+    assert ["image" in each.lower() or '"vision": true' in each for each in outputs] == [False, True]
+    assert CLIENTS[name].language != "json" or json.loads(outputs[1])
+
+
 @pytest.mark.parametrize("name", CLIENTS)
 def test_connect_fills_in_the_values_of_the_node(name: str, agent: ScriptedAgent):
     says_loaded(agent, loaded("their/model"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import anthropic
@@ -96,8 +97,8 @@ def test_anthropic_has_the_tokens_of_mlx_vlm(mesh: LocalMesh, source: Path) -> N
 
 
 def test_ollama_has_the_tokens_of_mlx_vlm(mesh: LocalMesh, source: Path) -> None:
-    api = ollama.Client(mesh.url("beta"), timeout=PLACE_SECONDS)
-    assert "vision" in (api.show(MODEL).capabilities or ())
     question = {"role": "user", "content": QUESTION, "images": [picture("square", "green")]}
-    response = api.chat(MODEL, [question], options={"temperature": 0, "num_predict": TOKENS})
+    with closing(ollama.Client(mesh.url("beta"), timeout=PLACE_SECONDS)) as api:
+        assert "vision" in (api.show(MODEL).capabilities or ())
+        response = api.chat(MODEL, [question], options={"temperature": 0, "num_predict": TOKENS})
     _check(source, "square", "green", response.message.content, response.prompt_eval_count)

@@ -32,18 +32,19 @@ export function Connect({ id }) {
   const [client, setClient] = useState(0);
   const [shell, setShell] = useState(navigator.userAgent.includes("Windows") ? "powershell" : "sh");
   const [ownKey, setOwnKey] = useState(typed.key);
-  const [contexts, setContexts] = useState({}); // the usable context, by model
+  const [listed, setListed] = useState({}); // the entries of /v1/models, by id
   useEffect(() => {
     call("GET", "v1/models").then(
-      ({ data }) => setContexts(Object.fromEntries(data.map((one) => [one.id, one.context_length]))),
+      ({ data }) => setListed(Object.fromEntries(data.map((one) => [one.id, one]))),
       () => {}, // the lines work with the usual one
     );
   }, [ids.join()]);
   const model = chosen || usualModel(models, instances) || "llama-3.2-1b";
   const address = new URL(".", location.href).href.replace(/\/$/, "");
-  const context = contexts[model] ?? USUAL_AGENT_CONTEXT;
+  const context = listed[model]?.context_length ?? USUAL_AGENT_CONTEXT;
   const key = keyNeeded ? ownKey || "YOUR_API_KEY" : "unused";
-  const { language, template, hint } = CLIENTS[shell][client];
+  const { language, template: plain, for_images: forImages, hint } = CLIENTS[shell][client];
+  const template = forImages && listed[model]?.capabilities?.image_input.supported ? plain.replace(...forImages) : plain;
   const values = { address, model, key, context };
   return html`<div class="page">
     <h1>Connect</h1>
