@@ -11,7 +11,16 @@ from meshinfer.engine.mlx.loader import open_model
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.wire.frames import Frame
-from meshinfer.wire.records import RUNNER_RECORDS, ImageFile, ImageWanted, OpenSession, PromptOutline, Sampling
+from meshinfer.wire.records import (
+    RUNNER_RECORDS,
+    DraftCounts,
+    ImageFile,
+    ImageWanted,
+    OpenSession,
+    PromptOutline,
+    Sampling,
+    Token,
+)
 from tests.engine.block_kit import export_chain, import_chain
 from tests.engine.mlx import gpu_path_kit
 from tests.engine.mlx.image_prompts import TEXT_TOKENS, Prompt, Reference
@@ -123,5 +132,5 @@ def test_a_draft_model_drafts_after_an_image(model: Reference, gpu: bool, monkey
     prompt, instance = model.prompt(*QUESTION), Instance("", [gpu])
     instance.use_draft(open_model(model.directory)[0])
     assert_greedy(model, [prompt], instance.run(session(1, prompt, 30)))
-    counts: Any = instance.records[-1]
-    assert counts.drafts.proposed > counts.drafts.accepted, "the draft model cannot see the image"
+    counts = sum((each.drafts for each in instance.records if isinstance(each, Token) and each.drafts), DraftCounts())
+    assert counts.proposed > counts.accepted, "the draft model cannot see the image"

@@ -72,7 +72,7 @@ class Reference:
         language = self.model.language_model
         if hasattr(language, "_position_ids"):  # those of the previous call
             language._position_ids = language._rope_deltas = None
-        outputs = self.model(ids, inputs.pop("pixel_values", None), **inputs)
+        outputs = self.model(ids, inputs.pop("pixel_values", None), mask=None, **inputs)
         return outputs.logits[0, len(prompt.ids) - 1 :]
 
     def greedy(self, prompt: Prompt, answer: Sequence[int]) -> list[int]:

@@ -42,7 +42,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
 
 @cache
 def two_images(model: Reference) -> Prompt:
-    return model.prompt("Compare ", WIDE, " to ", TALL, "?!")
+    return model.prompt("Compare ", WIDE, " to ", TALL, "?")
 
 
 @cache
@@ -111,10 +111,11 @@ def error_of(model: Reference, prompts: Sequence[Prompt], logits: mx.array) -> f
 def test_split_and_unsplit_give_the_logits_of_mlx_vlm(models: Models, name: str):
     model = models(name)
     prompts = [two_images(model)]
-    whole = logits_of(stages_of(model), prompts)
+    whole = logits_of(stages := stages_of(model), prompts)
+    cuts = stages[0].stage.structure.cut_points[-2:]
     assert error_of(model, prompts, whole) < CLOSE
     if name != "gemma4-e":
-        assert mx.array_equal(logits_of(stages_of(model, (3, 4)), prompts), whole)
+        assert mx.array_equal(logits_of(stages_of(model, cuts), prompts), whole)
 
 
 @pytest.mark.parametrize(("name", "ignored"), [("qwen3_5", {"columns": 0}), ("gemma4", {"is_bidirectional": False})])

@@ -175,6 +175,7 @@ def _mistral3() -> Recipe:
 
 def _muse() -> Recipe:
     text = {**_SIZES, "model_type": "muse_glimmer_text", "head_dim": 8, "sliding_window": 6}
+    text["layer_types"] = ["sliding_attention", "full_attention"] * 3  # mlx-lm and mlx-vlm have different defaults
     config = {
         "model_type": "muse_glimmer", "text_config": text, "image_token_id": 259, "video_token_id": 260,
         "vision_config": {**_SIGLIP, "pos_emb_height": 4, "pos_emb_width": 4}, "out_hidden_size": 128,
@@ -275,6 +276,8 @@ def write_model(directory: Path, name: str, dtype: mx.Dtype = mx.float32, bits: 
     mx.random.seed(0)
     model = build_model(config)
     model.update(_noisy(model.parameters()))
+    if name == "gemma3":  # mlx-vlm ties it when it loads
+        model.language_model.lm_head.weight = model.language_model.model.embed_tokens.weight
     model.set_dtype(dtype)
     if bits:
         config["quantization"] = {"group_size": 32, "bits": bits}
