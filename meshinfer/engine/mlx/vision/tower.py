@@ -100,7 +100,7 @@ class Tower:
             rows = [index for index, token in enumerate(inputs["input_ids"][0].tolist()) if token == token_id]
             features = found.inputs_embeds[0, mx.array(rows)]
             if self._scale:
-                features *= mx.array(self._scale, features.dtype)
+                features *= mx.array(self._scale, mx.bfloat16).astype(features.dtype)  # rounded, as in the model
             if found.deepstack_visual_embeds is not None:
                 features = mx.concatenate([features, *found.deepstack_visual_embeds], axis=-1)
             return deque([*_noted, features])
