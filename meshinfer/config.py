@@ -146,7 +146,7 @@ class Settings:
     """Tokens per prefill step. Longer chunks use the hardware better but delay the next token of other sessions more."""
     instances_per_model: int = 4
     """Maximum number of instances of a model, each on other nodes, that are placed because requests queue. 1: never a second
-    one."""
+    one. Above 1, an embedder may get one on every node."""
     keep_alive_seconds: float = 0.0
     """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
     pinned_models: tuple[ModelId, ...] = ()

@@ -27,6 +27,8 @@ SHARE_BESIDE_CHATS = 0.1
 """Share of the time that a flow gets while a chat runs on its node. Raising it slows the chat."""
 BURST_SECONDS = 2.0
 """The credit of a flow that has rested. Queries and short documents need no more, so they are never held back."""
+LONGEST_PAUSE_SECONDS = 30.0
+"""After a long input. Raising it risks the origin's limit on time without progress."""
 
 
 @dataclass(eq=False, slots=True)
@@ -122,8 +124,8 @@ class EmbedderQueue:
             flow = self._flows[_flow_key(part.batch)]
             flow.virtual_tokens = max(flow.virtual_tokens, self._virtual_now) + part.tokens
             flow.rested_at = max(flow.rested_at, now - seconds) + seconds * part.tokens / tokens / SHARE_BESIDE_CHATS
-            if not self.gives_way:  # an idle node lends no time
-                flow.rested_at = min(flow.rested_at, now + BURST_SECONDS / SHARE_BESIDE_CHATS)
+            pause = LONGEST_PAUSE_SECONDS if self.gives_way else 0.0  # work without a chat makes no debt
+            flow.rested_at = min(flow.rested_at, now + BURST_SECONDS / SHARE_BESIDE_CHATS + pause)
         if tokens >= self.step_tokens or seconds > STEP_SECONDS:  # a short step says little about a full one
             fitting = int(tokens * STEP_SECONDS / max(seconds, 1e-6))
             self.step_tokens = max(LEAST_STEP_TOKENS, min(fitting, 4 * self.step_tokens, MOST_STEP_TOKENS))

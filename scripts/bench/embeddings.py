@@ -1,6 +1,6 @@
 """Embeddings per second of all-MiniLM-L6-v2 through HTTP, beside sentence-transformers, and what a second node gains.
 
-    python -m scripts.bench.embeddings [--reference PYTHON] [--texts 192] [--rounds 3] [--stream 32]
+    python -m scripts.bench.embeddings [--reference PYTHON] [--texts 128] [--rounds 3] [--stream 32]
 
 `--reference`, or the variable MESHINFER_REFERENCE_PYTHON, names a Python with sentence-transformers; without one, its rows are left
 out. It runs in one process, with its default batches of 32, and the same texts of 20 to 180 tokens. meshinfer gets them in one
@@ -31,7 +31,7 @@ from meshinfer.base.units import GIB
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.testing.agent_process import RunningAgent
-from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, instances, wait_for
+from meshinfer_testing.real_agents.agent_group import HTTP, agent_group, get, instances, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from scripts.bench.assets import ASSETS
 from scripts.bench.tables import header, note, row, spread
@@ -83,14 +83,19 @@ def ask(origin: RunningAgent, per_request: int, texts: Sequence[str]) -> None:
 def start_mesh(stack: ExitStack, store: Path, cores: Sequence[Sequence[int]], texts: Sequence[str]) -> RunningAgent:
     """The origin of a mesh in which each node has an instance."""
     origin = stack.enter_context(agent_group(partial(Cores, cores), store, len(cores), GIB)).agents["n0"]
-    ask(origin, 1, texts[:1])
-    wait_for("each node has an instance", PATIENCE_SECONDS, partial(is_spread, origin, len(cores), texts))
+    load_everywhere(origin, texts)
     return origin
 
 
-def is_spread(origin: RunningAgent, nodes: int, texts: Sequence[str]) -> bool:
-    ask(origin, 32, texts[:32])
-    return [each["state"] for each in instances(origin)] == ["ready"] * nodes
+def load_everywhere(origin: RunningAgent, texts: Sequence[str]) -> None:
+    """Keep the mesh busy until each node has an instance. The second one goes after an idle minute."""
+    wanted = ["ready"] * len(get(origin, "/topology")["nodes"])
+
+    def is_spread() -> bool:
+        ask(origin, 8, texts[:8])
+        return [each["state"] for each in instances(origin)] == wanted
+
+    wait_for("each node has an instance", PATIENCE_SECONDS, is_spread)
 
 
 def start_reference(stack: ExitStack, python: str, cores: Sequence[int]) -> Embed:
@@ -137,6 +142,8 @@ def measure(python: str, texts: Sequence[str], rounds: int, stream: int) -> None
         for number in range(rounds):
             note(f"round {number + 1}")
             for key, (embed, origin) in setups.items():
+                if origin:
+                    load_everywhere(origin, texts)
                 used, began = cpu_seconds(origin), time.perf_counter()
                 embed(texts)
                 rates[key].append(len(texts) / (time.perf_counter() - began))
@@ -164,7 +171,7 @@ def report(rates: dict[tuple[str, str], list[float]], costs: dict[tuple[str, str
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--reference", default=os.environ.get("MESHINFER_REFERENCE_PYTHON", ""), metavar="PYTHON")
-    parser.add_argument("--texts", type=int, default=192)
+    parser.add_argument("--texts", type=int, default=128)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--stream", type=int, default=32, metavar="TEXTS")
     options = parser.parse_args()

@@ -21,7 +21,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 MODEL = ModelId("sentence-transformers/all-MiniLM-L6-v2")
 TOPICS = ("bread and butter", "a storm at sea", "the price of copper", "learning to read", "an old railway bridge")
-TEXTS = [f"Note {number}: " + f"This is about {TOPICS[number % 5]}. " * (1 + number % 11) for number in range(1500)]
+TEXTS = [f"Note {number}: " + f"This is about {TOPICS[number % 5]}. " * (1 + number % 11) for number in range(1200)]
+
+
+class OneCopy(OneMachine):
+    """The second node has to fetch the model."""
+
+    def _furnish(self, name: str) -> None:
+        if name == "n1":
+            (self.directory / name / "models").mkdir()
 
 
 def embed(agent: RunningAgent, texts: list[str]) -> np.ndarray:
@@ -39,7 +47,7 @@ def test_a_request_spreads_to_a_second_node_and_survives_its_loss(tmp_path: Path
         pull(MODEL, ModelStore(tmp_path), lambda _: None)
     except PeerLost as error:
         pytest.skip(f"{MODEL} cannot be downloaded: {error}")
-    with agent_group(OneMachine, tmp_path, 2, GIB) as group, ThreadPoolExecutor(1) as client:
+    with agent_group(OneCopy, tmp_path, 2, GIB) as group, ThreadPoolExecutor(1) as client:
         origin, other = group.agents["n0"], group.agents["n1"]
         indexing = client.submit(embed, origin, TEXTS)
         wait_for("both compute", 200, lambda: indexing.done() or (has_computed(origin) and has_computed(other)))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from meshinfer.base.errors import MeshinferError
@@ -109,6 +109,8 @@ class Dispatch:
         """By `is_bulk` and client: the jobs with unsent inputs, in the order of their turns."""
         self._unsent_tokens = {False: 0, True: 0}
         self._abandoned: list[Flight] = []
+        self._best_rate = ASSUMED_TOKENS_PER_SECOND
+        """Of the fastest lane, when one was last measured."""
 
     @property
     def backlog_seconds(self) -> float:
@@ -169,6 +171,7 @@ class Dispatch:
 
     def assign(self, now: float) -> list[Flight]:
         """The flights to start now."""
+        self._best_rate = max((lane.rate for lane in self.lanes if lane.seconds), default=self._best_rate)
         for lane in self.lanes:
             if not lane.flights and now > lane.since + FORGET_SECONDS:
                 lane.tokens = lane.seconds = 0.0
@@ -197,8 +200,7 @@ class Dispatch:
 
     def _rates(self) -> dict[Lane, float]:
         """A lane that is not measured counts as the fastest, so that it gets work and shows its speed."""
-        best = max((lane.rate for lane in self.lanes if lane.seconds), default=ASSUMED_TOKENS_PER_SECOND)
-        return {lane: lane.rate if lane.seconds else best for lane in self.lanes}
+        return {lane: lane.rate if lane.seconds else self._best_rate for lane in self.lanes}
 
     def _next_batch(self, lane: Lane, *, is_bulk: bool) -> Batch | None:
         """Cut the lane's next batch from the job whose turn it is. None if the lane should wait."""
@@ -209,10 +211,11 @@ class Dispatch:
         job, rates, unsent = jobs[0], self._rates(), self._unsent_tokens[is_bulk]
         queued = {each: each.queued_tokens(is_bulk=is_bulk) for each in self.lanes}
         own, rate = queued.pop(lane), rates.pop(lane)
-        wanted = min(lane.rate * BATCH_SECONDS, MOST_BATCH_TOKENS)
+        sure_rate = min(lane.rate, rate)
+        wanted = min(sure_rate * BATCH_SECONDS, MOST_BATCH_TOKENS)
         if rates:
             share = (unsent + own + sum(queued.values())) * rate / (rate + sum(rates.values())) - own
-            wanted = min(wanted, max(share / 2, lane.rate * LEAST_BATCH_SECONDS))
+            wanted = min(wanted, max(share / 2, sure_rate * LEAST_BATCH_SECONDS))
         count, tokens = _first_inputs(job, wanted, min(MAX_BATCH_INPUTS, MAX_VECTOR_BYTES // self._vector_bytes))
         if rates:
             all_elsewhere = (unsent + sum(queued.values())) / sum(rates.values())
@@ -246,7 +249,7 @@ class Dispatch:
 
 
 def _has_room(lane: Lane, *, is_bulk: bool) -> bool:
-    same: Sequence[Flight] = [each for each in lane.flights if each.batch.job.is_bulk == is_bulk]
+    same = [each for each in lane.flights if each.batch.job.is_bulk == is_bulk]
     is_short_of_work = len(same) < 2 or sum(each.batch.tokens for each in same) < lane.rate * WINDOW_SECONDS
     return is_short_of_work and len(same) < MAX_OPEN_BATCHES // 2
 

@@ -96,6 +96,17 @@ def test_a_client_with_many_requests_does_not_hold_up_another() -> None:
     assert nodes.run(late) < 1.5
 
 
+def test_occasional_queries_of_a_slow_model_leave_the_second_lane_idle() -> None:
+    nodes = Nodes([50, 50])
+    second = nodes.dispatch.lanes[1]
+    for number in range(4):
+        nodes.dispatch.add(job := job_of([20]))
+        used_at = second.since
+        nodes.run(job)
+        assert second.since == used_at or number == 0
+        nodes.now += 10
+
+
 def test_vectors_of_another_size_fail_their_job() -> None:
     nodes, job = Nodes([2000]), job_of([5])
     nodes.dispatch.add(job)
