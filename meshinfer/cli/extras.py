@@ -35,7 +35,7 @@ INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
 _Result = TypeVar("_Result")
 _NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp"}
 _USES = {
-    VLM: "for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
+    VLM: "for images, and for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
     LLAMA: "a second engine, for any GGUF file and any GPU",
 }
 _AGENT_LOOKS_SECONDS = 20.0
@@ -80,7 +80,7 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
         # By its text, because the error may have come from another process, or be a planner's refusal.
         needed = (name for name in _NAMES if f"`{install_command(name)}" in str(error))
         extra = next((name for name in needed if name not in installed_extras()), None)
-        if extra is None or not (is_terminal(sys.stdin) and err.is_terminal):
+        if extra is None or not _can_ask():
             raise
         err.print(printable(error.what.partition(". Run `")[0]) + ".", soft_wrap=True)
         if not typer.confirm(f"Install {_NAMES[extra]} now?", default=True, err=True):
@@ -89,13 +89,26 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
     return action()
 
 
+def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:
+    """Say that a model needs `extra` for images, and offer to install that in a terminal. Text works without it."""
+    if extra not in _NAMES or extra in installed_extras():
+        return
+    err.print(printable(f"{model} takes images after `{install_command(extra)}`."), markup=False, soft_wrap=True)
+    if _can_ask() and typer.confirm(f"Install {_NAMES[extra]} now?", default=True, err=True):
+        _install(extra, home, api_key)
+
+
+def _can_ask() -> bool:
+    return is_terminal(sys.stdin) and err.is_terminal
+
+
 def _install(extra: str, home: Path, api_key: str) -> None:
     if extra == LLAMA:
         from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
 
         install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
     else:
-        # Without its own requirements, which are for images, audio, training and its server, and could replace libraries of a
+        # Without its own requirements, which are for video, audio, training and its server, and could replace libraries of a
         # running agent. It comes last, because an agent announces the extra as soon as it is there.
         install_packages(*VLM_REQUIREMENTS)
         install_packages("--no-deps", f"{VLM_PACKAGE}=={VLM_VERSION}")

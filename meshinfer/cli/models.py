@@ -27,7 +27,7 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import NoAgent, delete, get, own_node_ids, stream_lines
 from meshinfer.cli.agent_lookup import agent_url, model_capabilities
 from meshinfer.cli.cache import clear_in_home
-from meshinfer.cli.extras import offering_extra
+from meshinfer.cli.extras import offer_for_images, offering_extra
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -230,6 +230,8 @@ def pull_model(
         else:
             out.print(f"{card.model_id} is here: {card.layer_count} layers, {format_bytes(size)}.")
             _note_other_form(card.model_id, place, api_key)
+            if card.vision and card.vision.extra not in _mesh_offer(api_of(place), api_key)[0]:
+                offer_for_images(card.model_id, card.vision.extra, place, api_key)
 
     alias = open_alias(what, meant)
     stored = store_of(home).manifest(ModelId(as_id or meant)) if alias else None

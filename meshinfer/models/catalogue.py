@@ -86,7 +86,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
 
 
 FORMS: Mapping[str, tuple[ModelForm, ModelForm]] = {row["alias"]: _forms_in(row) for row in _LISTED if "gguf" in row}
-"""The MLX form and the GGUF form, by alias. The small model has only one form, a GGUF file."""
+"""The MLX form and the GGUF form, by alias. The two tiny models have only one form."""
 
 
 def _spellings(model_id: str) -> list[str]:
@@ -295,5 +295,8 @@ def _origin(store: ModelStore, model_id: ModelId) -> str:
 
 def _lacking(store: ModelStore, model_id: ModelId) -> str:
     """A remark about a stored model whose extra this node does not have."""
-    extra = info.card.extra if (info := store.info(model_id)) else ""
-    return f"; runs here after `{install_command(extra)}`" if extra and extra not in installed_extras() else ""
+    if (info := store.info(model_id)) is None:
+        return ""
+    needs = ("runs", info.card.extra), ("takes images", info.card.vision.extra if info.card.vision else "")
+    lacking = ((does, extra) for does, extra in needs if extra and extra not in installed_extras())
+    return next((f"; {does} here after `{install_command(extra)}`" for does, extra in lacking), "")

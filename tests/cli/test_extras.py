@@ -18,12 +18,16 @@ from meshinfer.cli.terminal import err
 from meshinfer.models.formats import extras
 from meshinfer_testing.hub_server import hub_server
 from meshinfer_testing.text import write_tiny_text
+from tests.engine.mlx import vision_models
 from tests.engine.mlx.vlm_models import CONFIGS, write_model
 from tests.models.hub_kit import forget_hub_settings, use_hub
 
 pytest.importorskip("mlx_vlm")
 
 REPOSITORY = "tests/flash"
+LEFT_OUT = (
+    "cv2 datasets fastapi miniaudio mlx_audio multipart pandas pyarrow scipy sounddevice torch uvicorn websockets"
+)
 
 
 @pytest.fixture
@@ -72,6 +76,19 @@ def test_a_pull_in_a_terminal_installs_the_extra_and_goes_on(hub, installs, tmp_
     assert len(installs) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("reply", "calls"), [(None, 0), ("n\n", 0), ("\n", 2)], ids=["script", "declined", "accepted"])
+def test_a_model_that_needs_the_extra_only_for_images_is_pulled_anyway(installs, tmp_path, monkeypatch, reply, calls):
+    if reply:
+        in_terminal(monkeypatch)
+    source, home = vision_models.write_model(tmp_path / "seer", "qwen3_5"), ["--home", str(tmp_path / "home")]
+    result = CliRunner().invoke(app, ["pull", str(source), *home], input=reply)
+    assert (result.exit_code, len(installs)) == (0, calls)
+    assert "seer takes images after `meshinfer extras install vlm" in result.stderr
+    listed = CliRunner().invoke(app, ["models", "list", "--json", *home]).stdout
+    assert ("takes images here after" in listed) == (not calls)
+
+
 def test_an_extra_is_installed_once_and_then_listed(installs, tmp_path: Path):
     def is_listed() -> bool:
         return json.loads(CliRunner().invoke(app, ["extras", "list", "--json"]).stdout)[0]["installed"]
@@ -84,14 +101,25 @@ def test_an_extra_is_installed_once_and_then_listed(installs, tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_the_models_need_none_of_the_libraries_that_the_command_leaves_out(tmp_path: Path):
-    left_out = (
-        "cv2 datasets fastapi miniaudio mlx_audio multipart pandas pyarrow scipy sounddevice torch uvicorn websockets"
+def test_images_need_none_of_the_libraries_that_the_command_leaves_out(tmp_path: Path):
+    for name in vision_models.RECIPES:
+        vision_models.write_model(tmp_path / name, name)
+    program = (
+        f"import sys, pathlib; sys.modules.update(dict.fromkeys({LEFT_OUT.split()}));"
+        "from meshinfer.engine.mlx.platform import prepare_process; platform = prepare_process(only_models=True);"
+        "from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder;"
+        "from tests.engine.mlx.vision_models import noise_image;"
+        "[list(MlxVisionEncoder(path, platform).encode(noise_image(50, 30))) for path in pathlib.Path(sys.argv[1]).iterdir()]"
     )
+    subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=True, cwd=Path(__file__).parents[2])
+
+
+@pytest.mark.slow
+def test_the_models_need_none_of_the_libraries_that_the_command_leaves_out(tmp_path: Path):
     for name in CONFIGS:
         write_model(tmp_path / name, name, bits=4)
     program = (
-        f"import sys, pathlib; sys.modules.update(dict.fromkeys({left_out.split()}));"
+        f"import sys, pathlib; sys.modules.update(dict.fromkeys({LEFT_OUT.split()}));"
         "from meshinfer.engine.mlx.engine import MlxEngine;"
         "[MlxEngine().describe(path, 'a/b') for path in pathlib.Path(sys.argv[1]).iterdir()]"
     )

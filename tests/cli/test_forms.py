@@ -74,7 +74,7 @@ def machine(gguf_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_each_model_has_a_gguf_form_whose_tag_selects_a_file():
-    assert [known.alias for known in KNOWN if known.alias not in FORMS] == ["smollm2-135m"]
+    assert [known.alias for known in KNOWN if known.alias not in FORMS] == ["smollm2-135m", "smolvlm-256m"]
     for alias, (mlx, gguf) in FORMS.items():
         repository, tag = split_tag(gguf.model_id)
         files = [f"m-{kind}.gguf" for kind in ("Q8_0", "Q4_K_S", tag)]

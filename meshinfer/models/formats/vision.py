@@ -37,12 +37,14 @@ Settings = Mapping[str, Any]
 SCORES_AT_ONCE = 2**25
 """On a CPU, attention is computed in parts with at most this many scores. More would delay other sessions' steps longer."""
 
-_LIBRARY_BYTES = 150 * MIB
-"""mlx-vlm, transformers and Pillow."""
-_TOKENIZER_BYTES_PER_TOKEN = 1500
-"""The processor has a tokenizer of its own."""
-_BYTES_PER_PIXEL = 100
-"""The processor's copies of a resized image, in float32."""
+_LIBRARY_BYTES = 80 * MIB
+"""mlx-vlm, transformers and Pillow; measured: 50 MiB."""
+_TOKENIZER_BYTES_PER_TOKEN = 1200
+"""The processor has a tokenizer of its own. SmolVLM's takes 790 bytes; others have more merges for each token."""
+_PROCESSING_BYTES_PER_PIXEL = 80
+"""The processor's copies of a resized image; measured: 66 for Qwen."""
+_INPUT_BYTES_PER_PIXEL = 32
+"""Those that stay while the tower runs."""
 
 _TOWER = re.compile(
     r"(?:model\.)?(?:language_model\.(?=visual))?"
@@ -257,15 +259,17 @@ def _measure(tensors: Sequence[TensorHeader], bits: int) -> _Tower | None:
 
 
 def _step_bytes(config: Settings, tower: _Tower, cut: Cut) -> int:
-    """Peak memory while an image is encoded, in float32."""
+    """Peak memory while an image is encoded, in float32. Measured on a CPU with towers of the real widths."""
     pixels = cut.tiles * cut.patches * _number(config, "vision_config.patch_size", 20) ** 2
-    layer = cut.patches * (4 * tower.inner_width + 8 * tower.width)
-    scores = 2 * min(SCORES_AT_ONCE, tower.width * cut.patches**2 // 32)  # without the CPU kernels
-    if config["model_type"] == "mistral3":  # a mask, and its copy
-        layer += 2 * cut.patches**2
-    if config["model_type"] == "gemma4":  # it looks positions up with a one-hot matrix, and has a mask
-        layer += cut.patches * (5 * _number(config, "vision_config.position_embedding_size", 10240) + 2 * cut.patches)
-    return _BYTES_PER_PIXEL * pixels + 4 * (layer + scores)
+    mlp = cut.patches * (2 * tower.inner_width + 4 * tower.width)
+    # Only without the CPU kernels are there scores.
+    attention = 6 * cut.patches * tower.width + 2 * min(SCORES_AT_ONCE, tower.width // 64 * cut.patches**2)
+    elements = max(mlp, attention)
+    if config["model_type"] == "gemma4":  # it looks positions up with a one-hot matrix
+        elements = max(elements, 5 * cut.patches * _number(config, "vision_config.position_embedding_size", 10240))
+    if config["model_type"] in ("gemma4", "mistral3"):  # a mask, and its copy
+        elements += 2 * cut.patches**2
+    return max(_PROCESSING_BYTES_PER_PIXEL * pixels, _INPUT_BYTES_PER_PIXEL * pixels + 4 * elements)
 
 
 def _bytes(tensors: Sequence[TensorHeader]) -> TensorBytes:
