@@ -50,7 +50,7 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
     notes = write_text_files(header, directory)
     write_json(directory / CONFIG, _llama_config(card) if needs_llama else mlx_config(header))
     weight_bytes = card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED)
-    return LLAMA if needs_llama else _tokenizers_extra(directory), weight_bytes, notes
+    return LLAMA if needs_llama else _tokenizers_extra(directory), weight_bytes, () if card.embedder else notes
 
 
 def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:

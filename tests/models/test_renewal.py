@@ -13,7 +13,7 @@ from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer_testing.tiny_model import describe_tiny, write_tiny_model
 
 OLD, NEW = ModelId("owner/old"), ModelId("owner/new")
@@ -46,6 +46,20 @@ def test_an_outdated_card_is_updated_once(store: ModelStore) -> None:
     assert card_of(ModelStore(store.root), OLD).weight_kind == "float32", "it is on disk"
     assert store.held() == held, "the same model to everyone else"
     assert renew_all(store, ProgressObserver(), describe_whole) == ()
+
+
+def test_qwen3_embedding_of_an_earlier_release_becomes_an_embedder(tmp_path: Path) -> None:
+    def earlier(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
+        return replace(describe_whole(directory, model_id, watch), model_type="qwen3")
+
+    def current(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
+        return replace(earlier(directory, model_id, watch), embedder=EmbedderCard("embed", 8))
+
+    store, files = ModelStore(tmp_path / "models"), str(write_tiny_model(tmp_path / "tiny"))
+    for name in ("owner/Qwen3-Embedding-4bit", "owner/Qwen3-4bit"):
+        pull(files, store, lambda _: None, name, describe=earlier)
+    assert renew_all(store, ProgressObserver(), current) == ("owner/Qwen3-Embedding-4bit",)
+    assert renew_all(store, ProgressObserver(), current) == ()
 
 
 def test_a_model_with_changed_files_keeps_its_card(store: ModelStore) -> None:

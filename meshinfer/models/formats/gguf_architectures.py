@@ -80,6 +80,8 @@ def llama_refusal(header: GgufHeader) -> str:
     name = header.architecture
     if kind := _other_kind(header):
         return f"is {kind}, and meshinfer serves only language models, embedding models and rerankers"
+    if gguf_pooling(header) is Pooling.RANK and (problem := _head_problem(header)):
+        return f"is {problem}, so it gives no relevance scores"
     if not name:
         return "names no architecture, so it is not a language model that meshinfer can serve"
     if name not in VERDICTS and name not in GGUF_EMBEDDERS:
@@ -98,8 +100,8 @@ def _other_kind(header: GgufHeader) -> str:
         return kind
     if header.get("decision.block_count") and (header.get("attention.causal") is False or gguf_pooling(header)):
         return _CLASSIFIER
-    if pooling := gguf_pooling(header):
-        return _unusable_head(header) if pooling is Pooling.RANK else ""
+    if gguf_pooling(header):
+        return ""
     if header.get("attention.causal") is False:
         return "a text encoder"
     has_first_layer = any(name.startswith("blk.0.") for name in header.shapes)
@@ -108,7 +110,7 @@ def _other_kind(header: GgufHeader) -> str:
     return ""
 
 
-def _unusable_head(header: GgufHeader) -> str:
+def _head_problem(header: GgufHeader) -> str:
     head = header.shapes.get("cls.output.weight") or header.shapes.get("cls.weight")
     if not head:
         return "a reranker without its classification head"

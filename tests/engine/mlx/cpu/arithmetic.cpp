@@ -264,6 +264,14 @@ static void test_what_lies_between() {
     for (int i = 0; i < n; ++i) expected[i] = x[i] / std::sqrt(squares / n + 1e-5) * y[i];
     rms_norm(x.data(), y.data(), 1e-5f, out.data(), n);
     compare("rms_norm", out, expected);
+    double mean = 0;
+    for (float a : x) mean += (double)a / n;
+    for (int i = 0; i < n; ++i) expected[i] = (x[i] - mean) / std::sqrt(squares / n - mean * mean + 1e-5) * y[i] + x[i];
+    layer_norm(x.data(), y.data(), x.data(), 1e-5f, out.data(), n);
+    compare("layer_norm", out, expected);
+    for (int i = 0; i < n; ++i) expected[i] = x[i] / 2 * (1 + std::erf(x[i] / std::sqrt(2.0)));
+    map(exact_gelu, x.data(), out.data(), n);
+    compare("exact_gelu", out, expected);
     for (int i = 0; i < n; ++i) expected[i] = x[i] / (1 + std::exp(-(double)x[i])) * y[i];
     activated_times<silu>(x.data(), y.data(), out.data(), n);
     compare("silu", out, expected);
