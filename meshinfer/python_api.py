@@ -21,6 +21,7 @@ from meshinfer.cli.agent_client import (
     get,
     given,
     open_stream,
+    post_and_wait,
 )
 from meshinfer.cli.agent_lookup import mesh_model_ids
 from meshinfer.cli.autostart import provide_model
@@ -189,6 +190,19 @@ class Node:
         if not answer.finish_reason or not answer.prompt_tokens:
             raise PeerLost("the response is incomplete", do="try again")
         return Completion(answer.text, reasoning, answer.finish_reason, answer.prompt_tokens, answer.completion_tokens)
+
+    def embed(self, model: str, texts: Sequence[str]) -> list[list[float]]:
+        """A normalised vector for each text. Long texts are truncated. The model is downloaded and loaded if necessary."""
+        model = provide_model(model, self.url, self.api_key, self._home)
+        body = {"model": model, "input": [texts] if isinstance(texts, str) else list(texts)}
+        return post_and_wait(self.url, self.api_key, "/api/embed", body)["embeddings"]
+
+    def rerank(self, model: str, query: str, documents: Sequence[str]) -> list[tuple[int, float]]:
+        """The index of each document and its relevance to `query`, from 0 to 1. The most relevant one comes first."""
+        model = provide_model(model, self.url, self.api_key, self._home)
+        body = {"model": model, "query": query, "documents": list(documents), "return_documents": False}
+        results = post_and_wait(self.url, self.api_key, "/v1/rerank", body)["results"]
+        return [(each["index"], each["relevance_score"]) for each in results]
 
     def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
         return get(self.url, self.api_key, path, params)

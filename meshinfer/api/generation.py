@@ -149,7 +149,7 @@ class Generation:
                 raise UnsupportedParameter(
                     name,
                     f"'{name}' is an image, and {card.model_id} does not accept images",
-                    do="remove it, or choose a model with the capability `vision` (`meshinfer models` lists them)",
+                    do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
                 )
             self.ask = replace(self.ask, messages=without_images(self.ask.messages))
             return ()

@@ -14,14 +14,13 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import CatalogueAnswer, ModelAnswer, ModelsAnswer
 from meshinfer.api.backend import Backend, ModelEntry
-from meshinfer.api.embeddings.tasks import CAPABILITIES
+from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.request_fields import model_id_of
 from meshinfer.api.response import json_made_in_thread
 from meshinfer.api.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import KNOWN, not_in_mesh
-from meshinfer.planning.model_card import ModelCard
 
 _Fact = TypeVar("_Fact")
 
@@ -47,13 +46,6 @@ async def facts_in_time(
             for model_id in model_ids:
                 nursery.start_soon(get_one, model_id)
     return found
-
-
-def card_capabilities(card: ModelCard) -> list[str]:
-    """What a model can do according to its card, in Ollama's words."""
-    if card.embedder:
-        return [CAPABILITIES[card.embedder.task]]
-    return ["completion", "vision"] if card.vision else ["completion"]
 
 
 @dataclass(frozen=True, slots=True)

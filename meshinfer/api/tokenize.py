@@ -18,6 +18,7 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.generation import MOST_COUNTED_TOKENS
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.model_names import mesh_name
+from meshinfer.api.models import facts_in_time
 from meshinfer.api.openai.chat import parse_chat, to_ask
 from meshinfer.api.prompts import tokenised_prompts
 from meshinfer.api.request_fields import Int, Tolerant, model_id_of, refuse_misspelt, without_nulls
@@ -32,7 +33,7 @@ from meshinfer.text.library import TextLibrary
 
 class _Body(Tolerant):
     model: Annotated[str, Field(max_length=256)] = ""
-    """May be left out if the mesh has one model, or one is loaded."""
+    """May be left out if the mesh has one language model, or one is loaded."""
 
 
 class _TokenizeBody(_Body):
@@ -109,15 +110,18 @@ class TokenisingApi(Endpoints):
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await trio.to_thread.run_sync(_parse, given, kind)
         await take_found_model(self._backend, given.get("model"))
-        model_id = self._model_id(body.model)
+        model_id = await self._model_id(body.model)
         return body, model_id, await self._library.get(await self._backend.text_directory(model_id))
 
-    def _model_id(self, name: str) -> ModelId:
+    async def _model_id(self, name: str) -> ModelId:
         """llama.cpp serves one model, so its clients name none."""
         held = self._backend.models()
         if name:
             model_ids = [entry.model_id for entry in held]
             return model_id_of(mesh_name(name, model_ids), model_ids)
+        cards = await facts_in_time(self._backend.model_card, (entry.model_id for entry in held))
+        embedders = {model_id for model_id, card in cards.items() if card.embedder}
+        held = [entry for entry in held if entry.model_id not in embedders] or held
         candidates = [entry for entry in held if entry.instance_state] or held
         if len(candidates) != 1:
             raise BadParameter("model", "'model' is missing", do="add it; GET /v1/models lists all models")

@@ -116,6 +116,13 @@ def post(url: str, api_key: str, path: str, body: Any) -> Any:
     return _request(url, api_key, "POST", path, json=body)
 
 
+def post_and_wait(url: str, api_key: str, path: str, body: Any) -> Any:
+    """As `post`, without a time limit: embeddings are not streamed, and the agent ends a request that stalls."""
+    import httpx
+
+    return _request(url, api_key, "POST", path, json=body, timeout=httpx.Timeout(None, connect=_CONNECT_SECONDS))
+
+
 def put(url: str, api_key: str, path: str, body: Any) -> Any:
     """Send `PUT path` and return the JSON of the response. Raises the same errors as `get`."""
     return _request(url, api_key, "PUT", path, json=body)

@@ -32,7 +32,7 @@ import typer
 
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_client import post
+from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.load import engine_wishes
@@ -244,7 +244,7 @@ def _embed(dials: Dials, question: Question | None, *, as_json: bool) -> None:
     """Print the vector of a text, as Ollama does."""
     if question is None or question.image:
         raise BadInput(f"{dials.model} does not support chat", do=f'give it a text: `meshinfer run {dials.model} "…"`')
-    result = post(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
+    result = post_and_wait(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
     if as_json:
         print_json(result)
     else:

@@ -79,7 +79,7 @@ def user_message(dials: Dials, typed: str, piped: str = "", piped_image: bytes =
     text, files, missing = split_paths(typed)
     if (files or missing) and not takes_images(dials):
         if files:
-            _note(f"{dials.model} takes no images, so it only gets the path. `meshinfer models` shows which do.")
+            _note(f"{dials.model} takes no images, so it only gets the path. `meshinfer models list` shows which do.")
         text, files, missing = typed, [], []
     for name in missing:
         _note(f"There is no file {name}, so it is sent as text.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import ollama
 import openai
 import pytest
 
+from meshinfer.python_api import Node
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, client, get, local_mesh, wait_until
 from tests.engine.embedding.references import EMBEDDER, RERANKER, recorded, unpacked
@@ -85,10 +87,25 @@ def test_reranking_has_the_scores_and_the_order_of_the_cross_encoder(mesh: Local
         assert [each["index"] for each in results] == sorted(range(len(logits)), key=lambda index: -logits[index])
 
 
+def test_hundreds_of_requests_at_once_all_succeed(mesh: LocalMesh):
+    """Open WebUI sends one for each chunk of a document."""
+    create, texts = client(mesh.url("beta")).embeddings.create, recorded()["texts"][:10]
+    with ThreadPoolExecutor(200) as pool:
+        vectors = list(pool.map(lambda text: create(model=EMBEDDER, input=text).data[0].embedding, texts * 30))
+    for start in range(0, len(vectors), len(texts)):
+        _check(vectors[start : start + len(texts)])
+
+
 def test_run_prints_the_vector(mesh: LocalMesh):
     done = meshinfer("run", "all-minilm-l6", recorded()["texts"][0], "--api", mesh.url("beta"))
     assert done.returncode == 0, done.stderr
     _check([json.loads(done.stdout)])
+
+
+def test_a_python_program_embeds_and_reranks(mesh: LocalMesh):
+    node = Node(mesh.url("alpha"))
+    _check(node.embed(EMBEDDER, recorded()["texts"]))
+    assert node.rerank(RERANKER, "How many people live in Berlin?", list(FOLDER.values()))[0][0] == 2
 
 
 @pytest.mark.parametrize("library", ["langchain_openai", "langchain_ollama"])

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Literal
 
@@ -32,6 +33,8 @@ MAX_REQUEST_TOKENS = 4_000_000
 _BATCH_INPUTS, _BATCH_TOKENS = 512, 2**20
 """At most so many are tokenized in one call. A disconnect or an error takes effect between calls."""
 _LOAD_POLL_SECONDS = 0.05
+_THREADS = 4
+"""For all jobs together. With more, hundreds of small requests would take the threads that chats need."""
 
 _LANGCHAIN = (
     "with LangChain's OpenAIEmbeddings, which sends ids of OpenAI's tokenizer, set check_embedding_ctx_length=False"
@@ -76,14 +79,24 @@ class Embedded:
     load_seconds: float
 
 
+@dataclass(frozen=True, slots=True)
+class JobResources:
+    """What the jobs of a node share."""
+
+    backend: Backend
+    library: TextLibrary
+    metrics: Metrics
+    threads: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(_THREADS))
+    polling: defaultdict[ModelId, trio.Lock] = field(default_factory=lambda: defaultdict(trio.Lock))
+    """Only one job polls while a model loads."""
+
+
 class EmbeddingJob:
     """One client's request."""
 
-    def __init__(
-        self, ask: EmbeddingInput, progress: RequestProgress, backend: Backend, library: TextLibrary, metrics: Metrics
-    ) -> None:
+    def __init__(self, ask: EmbeddingInput, progress: RequestProgress, shared: JobResources) -> None:
         self._ask, self._progress = ask, progress
-        self._backend, self._library, self._metrics = backend, library, metrics
+        self._shared, self._backend = shared, shared.backend
         self._model_id = ModelId(progress.model_id)
         self._loaded_at: float | None = None
 
@@ -111,19 +124,19 @@ class EmbeddingJob:
 
     async def _tokenised(self, card: ModelCard) -> tuple[EmbedderInput, ...]:
         ask, progress = self._ask, self._progress
-        model = await self._library.get(await self._backend.text_directory(self._model_id))
+        model = await self._shared.library.get(await self._backend.text_directory(self._model_id))
         limit = min(card.max_context_tokens, ask.max_tokens or card.max_context_tokens)
         count = max(1, min(_BATCH_INPUTS, _BATCH_TOKENS // limit))
         inputs: list[EmbedderInput] = []
         for start in range(0, len(ask.inputs), count):
             encode = partial(_encode, ask, range(start, min(start + count, len(ask.inputs))), model, card, limit)
-            batch = await trio.to_thread.run_sync(encode, abandon_on_cancel=True)
+            batch = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._shared.threads)
             inputs += batch
             progress.prompt_tokens += sum(len(each.token_ids) for each in batch)
             if progress.prompt_tokens > MAX_REQUEST_TOKENS:
                 what = f"'{ask.param}' has more than {MAX_REQUEST_TOKENS} tokens in total"
                 raise BadParameter(ask.param, what, do="divide it into several requests")
-        self._metrics.prompt_tokens(progress.prompt_tokens)
+        self._shared.metrics.prompt_tokens(progress.prompt_tokens)
         return tuple(inputs)
 
     async def _embed(self, inputs: tuple[EmbedderInput, ...], client: str) -> bytes:
@@ -142,7 +155,8 @@ class EmbeddingJob:
 
         self._progress.phase = "loading"
         if not is_ready():
-            await wait_until(is_ready, _LOAD_POLL_SECONDS)
+            async with self._shared.polling[self._model_id]:
+                await wait_until(is_ready, _LOAD_POLL_SECONDS)
         self._progress.phase, self._loaded_at = "embedding", trio.current_time()
 
 

@@ -18,7 +18,7 @@ from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress,
 from meshinfer.api.backend import Backend
 from meshinfer.api.body import read_json_object
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
-from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob
+from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
 from meshinfer.api.errors import BadParameter, meshinfer_error_in
 from meshinfer.api.model_names import mesh_name
@@ -29,6 +29,7 @@ from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
+from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer.text.library import TextLibrary
 
 ADAPTERS: Mapping[str, Adapter] = {
@@ -51,8 +52,8 @@ class EmbeddingsApi:
     def __init__(
         self, backend: Backend, settings: Settings, metrics: Metrics, recent: RecentRequests, library: TextLibrary
     ) -> None:
-        self._backend, self._settings, self._metrics = backend, settings, metrics
-        self._recent, self._library = recent, library
+        self._backend, self._settings, self._recent = backend, settings, recent
+        self._shared = JobResources(backend, library, metrics)
         self._running = 0
 
     def routes(self) -> list[Route]:
@@ -63,7 +64,7 @@ class EmbeddingsApi:
         @wraps(adapt, assigned=("__doc__",))
         async def respond(request: Request) -> Response:
             given = await read_json_object(request, self._settings.api_body_limit_bytes)
-            ask, write = await trio.to_thread.run_sync(adapt, given)
+            ask, write = await trio.to_thread.run_sync(adapt, given, limiter=self._shared.threads)
             progress = RequestProgress(request.state.request_id, await self._model_id(ask), trio.current_time())
             progress.route, progress.client = request.url.path, client_name(request.headers.get("user-agent", ""))
             result = await self._run_listed(ask, progress, request)
@@ -75,7 +76,7 @@ class EmbeddingsApi:
                 chunks = _chunks(write(result, ask.model or progress.model_id, progress.request_id))
                 return next(chunks), chunks
 
-            first, others = await trio.to_thread.run_sync(begin)
+            first, others = await trio.to_thread.run_sync(begin, limiter=self._shared.threads)
             if len(first) < _CHUNK_BYTES:
                 return Response(first, media_type=JSON)
             return StreamingResponse(chain([first], others), media_type=JSON)  # it iterates in a thread
@@ -98,7 +99,7 @@ class EmbeddingsApi:
 
     async def _run_listed(self, ask: EmbeddingInput, progress: RequestProgress, request: Request) -> Embedded | None:
         """Run the job as one of the recent requests. None if the client has left."""
-        if self._running >= (limit := self._settings.request_queue_limit):
+        if self._running >= (limit := EMBEDDINGS_PER_REQUEST * self._settings.request_queue_limit):
             raise QueueFull(
                 f"this node has {self._running} running requests for embeddings",
                 expected=f"at most {limit} at once",
@@ -119,7 +120,7 @@ class EmbeddingsApi:
     async def _run(
         self, ask: EmbeddingInput, progress: RequestProgress, request: Request
     ) -> Embedded | MeshinferError | None:
-        job = EmbeddingJob(ask, progress, self._backend, self._library, self._metrics)
+        job = EmbeddingJob(ask, progress, self._shared)
         seconds = self._settings.request_deadline_seconds
         outcome: Embedded | MeshinferError | None = None
         try:

@@ -9,9 +9,7 @@ from meshinfer.planning.model_card import EmbedderCard, ModelCard
 
 Task = Literal["embed", "rerank"]
 
-CAPABILITIES = {"embed": "embedding", "rerank": "rerank"}
-"""In lists of models."""
-
+_CAPABILITIES = {"embed": "embedding", "rerank": "rerank"}
 _KINDS = {
     None: ("only generates text", "/v1/chat/completions"),
     "embed": ("is an embedding model", "/v1/embeddings or /api/embed"),
@@ -22,6 +20,13 @@ _WANTED = {
     "embed": ("embeddings", "an embedding model, such as sentence-transformers/all-MiniLM-L6-v2"),
     "rerank": ("reranking", "a reranker, such as cross-encoder/ms-marco-MiniLM-L6-v2"),
 }
+
+
+def card_capabilities(card: ModelCard) -> list[str]:
+    """What a model can do according to its card, in Ollama's words."""
+    if card.embedder:
+        return [_CAPABILITIES[card.embedder.task]]
+    return ["completion", "vision"] if card.vision else ["completion"]
 
 
 def require_task(card: ModelCard, task: Task) -> EmbedderCard:

@@ -21,9 +21,10 @@ from meshinfer.api.admin.models import (
 )
 from meshinfer.api.backend import Backend, ModelEntry
 from meshinfer.api.body import read_json_object
+from meshinfer.api.embeddings.tasks import card_capabilities
 from meshinfer.api.errors import ollama_body
 from meshinfer.api.model_names import mesh_name
-from meshinfer.api.models import card_capabilities, facts_in_time
+from meshinfer.api.models import facts_in_time
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.request_fields import model_id_of

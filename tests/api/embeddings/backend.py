@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import trio
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 from meshinfer.api.backend import ModelEntry
@@ -50,7 +49,8 @@ class EmbeddingBackend(FakeBackend):
     def __init__(self, directory: Path, **options: Any) -> None:
         super().__init__(directory, **options)
         self.embedded: list[EmbedRequest] = []
-        self.entered, self.left = trio.Event(), trio.Event()
+        self.embedding = 0
+        """Running requests."""
         self.dimensions, self.filler = DIMENSIONS, 0.5
         self._embedder_directory = write_text(directory / "embedder", wordpiece())
 
@@ -72,12 +72,12 @@ class EmbeddingBackend(FakeBackend):
 
     async def embed(self, request: EmbedRequest) -> bytes:
         self.embedded.append(request)
-        self.entered.set()
+        self.embedding += 1
         try:
             if self.script.load is not None:
                 await self.script.load.wait()
         finally:
-            self.left.set()
+            self.embedding -= 1
         if self.script.fail:
             raise self.script.fail
         if request.model_id == RERANKER:

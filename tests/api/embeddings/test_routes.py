@@ -13,6 +13,8 @@ import pytest
 import trio
 
 from meshinfer.base.errors import NoRoom
+from meshinfer.base.polling import wait_until
+from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer_testing.backend import Script
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.embeddings.backend import CAT, CLS, EMBEDDER, MAX_TOKENS, RERANKER, SEP, EmbeddingBackend
@@ -130,13 +132,14 @@ async def test_failures_have_their_status(server: Server, backend: EmbeddingBack
 async def test_a_full_queue_spares_chats_and_a_disconnect_cancels(server: Server, backend: EmbeddingBackend):
     backend.script = Script(load=trio.Event())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_post, server, "/v1/rerank", RERANK)
-        await backend.entered.wait()
+        for _ in range(EMBEDDINGS_PER_REQUEST):
+            nursery.start_soon(_post, server, "/v1/rerank", RERANK)
+        await wait_until(lambda: backend.embedding == EMBEDDINGS_PER_REQUEST, 0.01)
         backend.script = Script()
         assert (await server.http("POST", "/v1/rerank", json=RERANK)).status_code == 429
         await _post(server, "/v1/chat/completions", ASK)
         nursery.cancel_scope.cancel()
-    await backend.left.wait()
+    await wait_until(lambda: backend.embedding == 0, 0.01)
     await _post(server, "/v1/rerank", RERANK)
 
 
@@ -150,3 +153,4 @@ async def test_a_large_response_is_sent_in_pieces(server: Server, backend: Embed
 async def test_lists_say_what_each_model_does(server: Server):
     models = (await server.http("GET", "/models")).json()["models"]
     assert [each["capabilities"] for each in models] == [["embedding"], ["rerank"], ["completion"]]
+    assert (await _post(server, "/tokenize", {"content": "hello"}))["count"] == 1, "it chooses the language model"

@@ -14,6 +14,7 @@ from playwright.sync_api import Page, expect
 
 from meshinfer_testing.backend import Script
 from tests.api.embeddings.backend import EmbeddingBackend
+from tests.api.web.conftest import SCREENS
 
 HEIC = base64.b64decode(
     "AAAAHGZ0eXBoZWljAAAAAG1pZjFoZWljbWlhZgAAAVZtZXRhAAAAAAAAACFoZGxyAAAAAAAAAABwaWN0AAAAAAAAAAAAAAAAAAAAACJpbG9jAAAA"
@@ -170,3 +171,17 @@ def test_without_space_for_images_the_text_is_kept(node: Any, open_page: Callabl
         expect(page.get_by_role("article")).to_contain_text(["no longer stored", "first"])
         _answered(page, node, "second", page.get_by_role("button", name="Try again").click)
         assert _sizes(node) == []
+
+
+@pytest.mark.slow
+def test_a_phone_opens_its_own_camera(node: Any, tab: Any):
+    phone = tab.page.context.browser.new_context(is_mobile=True, has_touch=True, viewport=SCREENS["narrow"])
+    with phone, phone.new_page() as page:
+        page.add_init_script("delete Navigator.prototype.mediaDevices")  # as over plain HTTP
+        page.goto(node.url)
+        with page.expect_file_chooser() as opened:
+            page.get_by_label("Take a photo").tap()
+        assert opened.value.element.get_attribute("capture") == "environment"
+        opened.value.set_files({"name": "image.jpg", "mimeType": "image/jpeg", "buffer": _file(kind="JPEG")})
+        _answered(page, node, "a photo", page.get_by_role("button", name="Send").tap)
+        assert _sizes(node) == [(300, 200)]
