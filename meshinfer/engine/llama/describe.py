@@ -102,6 +102,9 @@ def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
     attention = 4 * projector.number("block_count") * hidden * patches**2
     most_passes, most_tokens = projector.passes(side, side)
     most_patches = most_tokens * projector.merge**2
+    per_patch = 4 * (
+        4 * hidden + inner * (1 + any("ffn_gate" in each.name for each in tensors))
+    )  # with flash attention
     mask = 6 * most_patches**2 if projector.number("n_wa_pattern") or projector.number("window_size") else 0
     # The stage keeps the features of two images. Those of the latest pass are also in mtmd's buffers.
     features = 4 * cuts.input_width(header) * most_tokens * (2 * most_passes + 2)
@@ -109,7 +112,7 @@ def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
     return VisionCard(
         engine=LLAMA_ENGINE,
         weights=_bytes(tensors),
-        working_bytes=fixed + 4 * most_patches * (6 * hidden + 2 * inner) + mask + features,
+        working_bytes=fixed + most_patches * per_patch + mask + features,
         image_flops=passes * (2 * (in_layers * patches + after * tokens) + attention),
         image_tokens=passes * tokens,
         spans=((PROJECTOR, min(each.offset for each in tensors), max(each.end for each in tensors)),),

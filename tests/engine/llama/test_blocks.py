@@ -67,6 +67,7 @@ class Stages:
         load = LoadSeat(
             str(directory), INSTANCE, 1, replace(placement, kv_cache=kv_format, vision=vision), 0, "127.0.0.1", 64, 0
         )
+        self.load = load
         loaded = [load_range(directory, each.start, each.stop) for each in self.ranges]
         self.stages, self.models = [LlamaStage(each, load) for each in loaded], [each.model for each in loaded]
         self.lengths: dict[int, int] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import io
-import threading
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from PIL import Image as Pillow
 
-from meshinfer.base.errors import BadInput, CorruptModel, ProtocolError
+from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra, ProtocolError
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.llama import cuts as llama_cuts
 from meshinfer.engine.llama.describe import describe
@@ -29,7 +29,6 @@ from tests.engine.llama.test_blocks import Stages, slow, text_of
 from tests.engine.llama.tiny_projectors import FAMILIES, write_vision_model
 
 BEFORE, BETWEEN, AFTER, FURTHER = text_of(1, 7), text_of(2, 3), text_of(3, 5), text_of(4, 3)
-QUICK = ("qwen35", "gemma4")
 
 
 def noise(seed: int, width: int, height: int) -> Image:
@@ -135,7 +134,7 @@ def assert_close(found: Any, expected: Any) -> None:
     np.testing.assert_allclose(found, expected, atol=2e-3 * expected.std())
 
 
-@pytest.mark.parametrize("family", [name if name in QUICK else slow(name) for name in FAMILIES])
+@pytest.mark.parametrize("family", [name if name == "qwen35" else slow(name) for name in FAMILIES])
 def test_stages_give_the_logits_of_mtmd_split_or_not(family: str, tmp_path: Path):
     write_vision_model(family, tmp_path)
     whole, split = stages_of(tmp_path), stages_of(tmp_path, all_cuts(tmp_path))
@@ -175,7 +174,8 @@ def test_a_cache_with_mrope_is_cut_and_continued_within_an_image(tmp_path: Path)
     assert_close(prompt.logits(stages, ends=[inside + 3]), expected)
 
 
-@pytest.mark.parametrize("family", ["qwen35", slow("gemma4"), slow("qwen3vl")])
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen35", "gemma4", "qwen3vl"])
 def test_blocks_with_images_are_restored_under_other_cuts(family: str, tmp_path: Path):
     write_vision_model(family, tmp_path)
     whole, split = stages_of(tmp_path), stages_of(tmp_path, all_cuts(tmp_path)[:1])
@@ -198,6 +198,7 @@ def test_sessions_with_and_without_images_decode_in_one_batch(tmp_path: Path):
     assert_close(together, np.stack([Prompt.of(alone).logits(alone)[0], text_only.logits(1, [5])[0]]))
 
 
+@pytest.mark.slow
 def test_a_step_with_a_part_of_a_bidirectional_run_is_refused(tmp_path: Path):
     stages = stages_of(write_vision_model("gemma3", tmp_path))
     prompt = Prompt.of(stages)
@@ -215,9 +216,6 @@ def test_the_encoder_pauses_after_each_layer_and_can_be_stopped_there(tmp_path: 
     assert encoder.layout(56, 40).runs[0].tokens == len(features)
     stopped.close()
     np.testing.assert_array_equal(encoded(encoder, PICTURES[0])[0], features)
-    for thread in threading.enumerate():
-        if thread.name == "vision encoder":
-            thread.join()
     for wrong in (replace(PICTURES[0], width=57), replace(PICTURES[0], data=PICTURES[0].data[:200])):
         with pytest.raises(BadInput, match="an image"):
             encoded(encoder, wrong)
@@ -244,3 +242,22 @@ def test_the_card_predicts_the_tokens_and_bounds_them(family: str, tmp_path: Pat
         assert all(0 < run.tokens <= (card.vision.longest_run or 4096) for run in encoder.layout(*size).runs)
     with pytest.raises(BadInput, match="no image of 65536"):
         encoder.layout(65536, 1)
+
+
+@pytest.mark.slow
+def test_an_epoch_can_add_and_drop_the_encoder(tmp_path: Path):
+    stages, expected = Stages(write_vision_model("qwen35", tmp_path), (), "f32"), logits_of_mtmd(tmp_path)
+    (stage,) = stages.stages
+    for session, vision in enumerate((True, False, True), 1):
+        stage.keep_sessions()
+        stage.set_vision(replace(stages.load, placement=replace(stages.load.placement, vision=vision)))
+        stage.resize(2, 512)
+        assert (stage.vision is not None) == vision
+        if vision:
+            assert_close(Prompt.of(stages).logits(stages, session), expected)
+
+
+def test_a_build_without_mtmd_names_the_remedy(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setitem(sys.modules, "llama_cpp.mtmd_cpp", None)
+    with pytest.raises(MissingExtra, match=r"without mtmd.*meshinfer engine install"):
+        load_mtmd.__wrapped__()

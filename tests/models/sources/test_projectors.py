@@ -22,6 +22,7 @@ from meshinfer.models.sources.hub_staging import stage
 from meshinfer.models.staged_files import staged_files
 from meshinfer.models.store import ModelStore
 from meshinfer_testing.hub_server import hub_server
+from tests.engine.llama.test_blocks import slow
 from tests.engine.llama.tiny_projectors import tiny_projector, write_vision_model
 from tests.models.hub_kit import use_hub
 from tests.models.sources.test_gguf import get, only_headers_were_read, store
@@ -114,10 +115,10 @@ def test_the_projector_beside_a_file_or_in_ollama_is_taken(store: ModelStore, fi
 @pytest.mark.parametrize(
     ("metadata", "said"),
     [
-        ({"clip.has_vision_encoder": False}, "has no vision encoder"),
+        slow({"clip.has_vision_encoder": False}, "has no vision encoder"),
         ({"clip.vision.projection_dim": 96}, "belongs to another model"),
-        ({"clip.projector_type": "otter"}, "has the type 'otter', which this version of llama.cpp does not know"),
-        (None, "is damaged or incomplete"),
+        slow({"clip.projector_type": "otter"}, "has the type 'otter', which this version of llama.cpp does not know"),
+        slow(None, "is damaged or incomplete"),
     ],
 )
 def test_a_projector_that_cannot_be_used_is_left_out_with_a_note(
