@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from io import StringIO
 from typing import Any
 
 import pytest
+from rich.console import Console
 
+from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.cli.plan import explanation, previews
 from meshinfer.planning.engine_texts import runs_on
 from meshinfer.planning.failovers import failovers
 from meshinfer.planning.losses import PlacedModel, losses
@@ -91,3 +95,13 @@ def test_status_warns_only_if_no_other_node_could_run_it() -> None:
     assert not remarks(mesh(MAC, LAPTOP), LARGE, placed.placement)
     (loss,) = losses(mesh(MAC, LAPTOP), (placed,))
     assert loss.instances[0].need_bytes > loss.instances[0].free_bytes == 5 * GIB
+
+
+def test_the_command_shows_inputs_per_second_and_no_kv_cache() -> None:
+    shown, nodes = preview_to_json(SMALL.model_id, preview(SMALL, MAC, PC)), mesh(MAC, PC).to_json()["nodes"]
+    console = Console(width=200, file=StringIO(), record=True)
+    console.print(previews(shown, nodes), explanation(shown, nodes))
+    text = console.export_text()
+    assert "inputs/s of 256 tokens each" in text
+    assert "KV" not in text
+    assert "first token" not in text

@@ -57,12 +57,13 @@ export function Fit({ model, onDone, canLoad = true }) {
   };
   return html`<div class="fit">
     <div class="fit-wishes">
-      <label>Context to reserve
+      ${!plan?.placement.embedder &&
+      html`<label>Context to reserve
         <select value=${context} onChange=${(event) => setContext(event.target.value)}>
           <option value="">automatic</option>
           ${CONTEXTS.map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
         </select>
-      </label>
+      </label>`}
       ${hasLlama &&
       html`<label>Engine
         <select value=${engine} onChange=${(event) => setEngine(event.target.value)}>
