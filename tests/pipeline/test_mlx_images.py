@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
+import mlx.core as mx
 import pytest
 
 from meshinfer.engine.mlx.loader import open_model
+from meshinfer.engine.mlx.mtp_head import MlxMtpHead
+from meshinfer.engine.mlx.mtp_layers import open_head
 from meshinfer.engine.mlx.stepping import Stepper
 from meshinfer.pipeline.draft_length import DraftLength
 from meshinfer.wire.frames import Frame
+from meshinfer.wire.images import Image
 from meshinfer.wire.records import (
     RUNNER_RECORDS,
     DraftCounts,
@@ -24,6 +30,7 @@ from meshinfer.wire.records import (
 from tests.engine.block_kit import export_chain, import_chain
 from tests.engine.mlx import gpu_path_kit
 from tests.engine.mlx.image_prompts import TEXT_TOKENS, Prompt, Reference
+from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.vision_models import VOCABULARY, noise_image, write_model
 from tests.pipeline import resume_kit
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
@@ -72,6 +79,10 @@ class Pipeline(FragilePipeline):
 
 
 class Instance(gpu_path_kit.Instance):
+    @property
+    def drafts(self) -> DraftCounts:
+        return sum((each.drafts for each in self.records if isinstance(each, Token) and each.drafts), DraftCounts())
+
     def _hear(self, frame: Frame) -> None:
         if file := file_for(frame):
             self.send(file)
@@ -132,5 +143,27 @@ def test_a_draft_model_drafts_after_an_image(model: Reference, gpu: bool, monkey
     prompt, instance = model.prompt(*QUESTION), Instance("", [gpu])
     instance.use_draft(open_model(model.directory)[0])
     assert_greedy(model, [prompt], instance.run(session(1, prompt, 30)))
-    counts = sum((each.drafts for each in instance.records if isinstance(each, Token) and each.drafts), DraftCounts())
-    assert counts.proposed > counts.accepted, "the draft model cannot see the image"
+    assert instance.drafts.proposed > instance.drafts.accepted, "the draft model cannot see the image"
+
+
+@pytest.mark.parametrize("reference", ["qwen3_5"], indirect=True)
+def test_an_mtp_head_drafts_after_an_image(model: Reference, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    prompt, directory = (
+        model.prompt(*QUESTION),
+        write_checkpoint(tmp_path, "qwen3_5", predicts=True, vocab_size=VOCABULARY),
+    )
+
+    def encode(image: Image) -> Generator[None, None, mx.array]:
+        yield
+        return mx.tile(prompt.features[image.digest], 2)  # this model is twice as wide
+
+    monkeypatch.setattr(model.encoder, "encode", encode)
+    monkeypatch.setattr(gpu_path_kit, "sharp_model", lambda _name: open_model(directory)[0])
+    monkeypatch.setattr(DraftLength, "next", lambda _, __: 3)
+    instance, layers = Instance("", [False, False], rolls_back=True), open_head(directory)
+    assert layers is not None
+    instance.steppers[-1].mtp = MlxMtpHead(layers, instance.steppers[-1].stage, VOCABULARY)
+    instance._load = replace(instance._load, placement=replace(instance._load.placement, mtp=True))
+    instance._link()
+    assert instance.run(session(1, prompt, 30)) == Instance("", [False]).run(session(1, prompt, 30, guesses=False))
+    assert instance.drafts.proposed_by_mtp > 0
