@@ -21,11 +21,14 @@ from meshinfer.models.pieces import UNUSED, Piece, piece_buffer
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all, renew_parts
+from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_piece
 from meshinfer.planning.model_card import TYPICAL_IMAGE_SIZE, VisionCard
+from meshinfer_testing.hub_server import hub_server
 from tests.engine.mlx.test_vision_encoder import NAMES, encoder_of, finish
 from tests.engine.mlx.vision_models import VOCABULARY, noise_image, write_model
+from tests.models.hub_kit import forget_hub_settings, use_hub
 
 TINY = ModelId("tiny")
 
@@ -111,6 +114,18 @@ def copy(store: ModelStore, part: ModelPart, pieces: Iterable[Piece]) -> None:
         read_piece(whole, piece, buffer)
         assert part.write(piece, [buffer[: piece.length]])
     part.list_ranges()
+
+
+@pytest.mark.slow
+def test_a_model_that_is_not_pulled_has_the_same_encoder(store: ModelStore, tmp_path: Path, monkeypatch):
+    with hub_server({"tests/seer": tmp_path / TINY}) as server:
+        forget_hub_settings(monkeypatch, tmp_path)
+        use_hub(monkeypatch, server.url)
+        card = describe_on_hub(ModelId("tests/seer"), ProgressObserver()).card
+    stored = store.info(TINY)
+    assert stored is not None
+    assert card.vision is not None
+    assert card.vision == stored.card.vision
 
 
 @pytest.mark.slow

@@ -34,6 +34,8 @@ log = logging.getLogger(__name__)
 
 Settings = Mapping[str, Any]
 
+PROCESSOR_CONFIGS = "preprocessor_config.json", "processor_config.json"
+"""Where transformers 4 and 5 save the image processor's settings."""
 SCORES_AT_ONCE = 2**25
 """On a CPU, attention is computed in parts with at most this many scores. More would delay other sessions' steps longer."""
 
@@ -279,11 +281,8 @@ def _bytes(tensors: Sequence[TensorHeader]) -> TensorBytes:
 
 
 def _processor_settings(directory: Path) -> Settings:
-    """Those of the image processor, from the file of transformers 4 or that of transformers 5."""
-    old, new = (
-        read_json(path) if path.exists() else {}
-        for path in (directory / "preprocessor_config.json", directory / "processor_config.json")
-    )
+    """Those of the image processor."""
+    old, new = (read_json(directory / name) if (directory / name).exists() else {} for name in PROCESSOR_CONFIGS)
     nested = new.get("image_processor")
     return {**old, **cast("Settings", nested)} if isinstance(nested, Mapping) else old
 

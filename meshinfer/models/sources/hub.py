@@ -49,6 +49,7 @@ from meshinfer.models.formats.own_code import is_code, needs_code
 from meshinfer.models.formats.projector import is_projector
 from meshinfer.models.formats.runnable import check_config, check_model, check_names
 from meshinfer.models.formats.safetensors import read_weight_map
+from meshinfer.models.formats.vision import PROCESSOR_CONFIGS, VISION_FAMILIES
 from meshinfer.models.formats.weight_files import weight_files_by_name
 from meshinfer.models.manifest import Manifest, has_gguf, has_projector
 from meshinfer.models.progress import MeasuredDownload, ProgressObserver
@@ -299,6 +300,8 @@ def prepare(
         repository.fetch(revision, settings, staging, watch)
         with _discarded_if_refused(staging):
             embedder_settings(staging.files, repository.name)
+    if config["model_type"] in VISION_FAMILIES:  # for the card
+        repository.fetch(revision, [file for file in files if file.name in PROCESSOR_CONFIGS], staging, watch)
     if TOKENIZER not in names:
         repository.fetch(revision, [file for file in files if not is_weights(file.name)], staging, watch)
         fetch_code()

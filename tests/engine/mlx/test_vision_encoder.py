@@ -11,11 +11,14 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import BadInput
+from meshinfer.engine.mlx.cpu.library import KernelStatus
 from meshinfer.engine.mlx.platform import prepare_process
 from meshinfer.engine.mlx.vision import tower
 from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
 from meshinfer.models.formats.vision import VISION_FAMILIES
 from meshinfer.wire.images import Image
+from tests.engine.mlx import vision_models
+from tests.engine.mlx.gpu_path_kit import compilation, path
 from tests.engine.mlx.vision_models import RECIPES, noise_image, reference_inputs, write_model
 
 vlm_utils = pytest.importorskip("mlx_vlm.utils")
@@ -59,7 +62,7 @@ def reference(directory: Path, name: str, image: Image, token_id: int) -> tuple[
     ids = inputs["input_ids"][0].tolist()
     features = found.inputs_embeds[0, mx.array([at for at, token in enumerate(ids) if token == token_id])]
     if name == "gemma3":
-        features *= features.shape[-1] ** 0.5
+        features *= mx.array(features.shape[-1] ** 0.5, mx.bfloat16)
     deepstack = () if found.deepstack_visual_embeds is None else found.deepstack_visual_embeds
     return ids, mx.concatenate([features, *deepstack], axis=-1)
 
@@ -90,6 +93,30 @@ def test_layouts_and_features_are_those_of_mlx_vlm(models: Models, name: str):
 def test_weights_of_half_precision_give_features_of_full_precision(name: str, tmp_path: Path):
     write_model(tmp_path, name, mx.bfloat16, bits=4)
     assert_as_mlx_vlm(tmp_path, name, noise_image(50, 30), encoder_of(tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["idefics3", "qwen3_vl", "gemma4"])
+def test_a_quantised_tower_works_with_and_without_the_cpu_kernels(name: str, tmp_path: Path, monkeypatch):
+    def can_be_quantised(_path: str, module: Any) -> bool:
+        return hasattr(module, "to_quantized") and module.weight.shape[-1] % 32 == 0
+
+    monkeypatch.setattr(vision_models, "_can_be_quantised", can_be_quantised)
+    write_model(tmp_path, name, mx.bfloat16, bits=4)
+    for platform in prepare_process(), replace(prepare_process(), kernels=KernelStatus("")):
+        assert_as_mlx_vlm(tmp_path, name, noise_image(50, 30), MlxVisionEncoder(tmp_path, platform))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_the_path_of_a_gpu_computes_in_half_precision(name: str, tmp_path: Path):
+    image = noise_image(50, 30)
+    expected, _ = finish(encoder_of(write_model(tmp_path, name, mx.bfloat16)).encode(image))
+    with path(gpu=True), compilation(on=True):
+        encoder = MlxVisionEncoder(tmp_path, replace(prepare_process(), computes_float32=False))
+        features, yields = finish(encoder.encode(image))
+    assert (features.dtype, yields > 2) == (mx.bfloat16, True)
+    assert mx.abs(features - expected).max() < 0.1 * mx.abs(expected).max()
 
 
 @pytest.mark.parametrize("name", NAMES)
