@@ -49,6 +49,12 @@ MODELS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, llama.cpp's threads wait for each other ten times as long as they compute."""
+    monkeypatch.setattr("meshinfer.engine.llama.embedder.thread_count", lambda: 1)
+
+
 def converted(source: Path, architecture: str, metadata: dict[str, Any], directory: Path) -> LlamaEmbedder:
     """The model in `source` after the steps of llama.cpp's converter."""
     kind = next(kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
@@ -76,12 +82,13 @@ def converted(source: Path, architecture: str, metadata: dict[str, Any], directo
 
 
 def assert_agrees(embedder: LlamaEmbedder, wanted: Any) -> None:
-    """Alone, and in more inputs than a step takes. llama.cpp's attention rounds to 16 bits."""
+    """Alone, and with more tokens and inputs than a step takes. llama.cpp's attention rounds to 16 bits."""
     if embedder.dimensions > 1:
         wanted = wanted / np.linalg.norm(wanted, axis=1, keepdims=True)
     alone = np.concatenate([results(embedder, [each]) for each in INPUTS])
     np.testing.assert_allclose(alone, wanted, atol=0.01)
-    np.testing.assert_allclose(results(embedder, INPUTS * 70), np.tile(wanted, (70, 1)), atol=0.01)
+    rows = [*range(len(INPUTS))] * 3 + [2] * 80
+    np.testing.assert_allclose(results(embedder, [INPUTS[row] for row in rows]), wanted[rows], atol=0.01)
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -19,7 +19,7 @@ from meshinfer.wire.embeddings import EmbedderInput
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class LengthGroup:
     """Inputs that take the same number of rows."""
 
     start: int
@@ -37,16 +37,16 @@ class Group:
         return mx.arange(self.length) < mx.array(self.lengths)[:, None] if min(self.lengths) < self.length else None
 
 
-class Batch:
+class EmbedderBatch:
     """Inputs that are sorted by length, longest first. Padding follows the tokens."""
 
     def __init__(self, inputs: Sequence[EmbedderInput], *, pads: bool) -> None:
         self._inputs = inputs
         self._rows = [len(inputs[0 if pads else index].token_ids) for index in range(len(inputs))]
-        self.groups: list[Group] = []
+        self.groups: list[LengthGroup] = []
         start = 0
         for length, members in groupby(zip(self._rows, inputs, strict=True), key=lambda pair: pair[0]):
-            self.groups.append(Group(start, length, tuple(len(each.token_ids) for _, each in members)))
+            self.groups.append(LengthGroup(start, length, tuple(len(each.token_ids) for _, each in members)))
             start += length * len(self.groups[-1].lengths)
 
     def token_ids(self) -> mx.array:
@@ -76,7 +76,7 @@ class Batch:
         return mx.concatenate([_reduced(group, group.of(states).astype(mx.float32), mode) for group in self.groups])
 
 
-def _reduced(group: Group, states: mx.array, mode: str) -> mx.array:
+def _reduced(group: LengthGroup, states: mx.array, mode: str) -> mx.array:
     is_token = group.is_token()
     if is_token is not None:
         states = mx.where(is_token[..., None], states, -mx.inf if mode == "max" else 0)

@@ -8,11 +8,11 @@ from typing import Any
 import mlx.core as mx
 from mlx import nn
 
-from meshinfer.engine.mlx.embedding.batch import Batch
+from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
 from meshinfer.engine.mlx.embedding.encoder import attention_mask
 
 
-class Decoder(nn.Module):
+class PooledDecoder(nn.Module):
     """See `engine.mlx.embedding.embedder.Network`. `head` is that of `EmbedderSettings`."""
 
     can_pack = False
@@ -33,7 +33,7 @@ class Decoder(nn.Module):
     def layers(self) -> list[nn.Module]:
         return self.model.layers
 
-    def __call__(self, batch: Batch, poolings: tuple[str, ...]) -> mx.array:
+    def __call__(self, batch: EmbedderBatch, poolings: tuple[str, ...]) -> mx.array:
         (group,) = batch.groups
         tokens = group.of(batch.token_ids())
         # With causal attention no token sees the padding, which follows it.

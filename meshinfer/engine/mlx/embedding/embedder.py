@@ -16,9 +16,9 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.embedder_steps import plan_steps
 from meshinfer.engine.interface import MemoryReading
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
-from meshinfer.engine.mlx.embedding.batch import Batch
-from meshinfer.engine.mlx.embedding.decoder import Decoder
-from meshinfer.engine.mlx.embedding.encoder import Encoder, EncoderConfig
+from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
+from meshinfer.engine.mlx.embedding.decoder import PooledDecoder
+from meshinfer.engine.mlx.embedding.encoder import EncoderConfig, TextEncoder
 from meshinfer.engine.mlx.headers import checked_weights, directory_with
 from meshinfer.engine.mlx.loader import LoadObserver, parameters_of, read_arrays, reporting_misfits
 from meshinfer.engine.mlx.memory import read_memory, reporting_out_of_memory, wire_weights
@@ -35,7 +35,7 @@ CPU_STEP_TOKENS = 512
 GPU_STEP_TOKENS = 4096
 """Larger steps need more memory, and on a CPU their arrays leave the caches."""
 
-Network = Encoder | Decoder
+Network = TextEncoder | PooledDecoder
 """Called with a batch and the modes of pooling. It returns a row for each input: the pooled states, or its head's logit.
 One that cannot pack needs a padded batch."""
 
@@ -60,10 +60,10 @@ class MlxEmbedder:
         if not inputs:
             return b""
         steps = plan_steps([len(each.token_ids) for each in inputs], self._step_tokens, pads=self._pads)
-        results = [self._step(Batch([inputs[index] for index in step], pads=self._pads)) for step in steps]
+        results = [self._step(EmbedderBatch([inputs[index] for index in step], pads=self._pads)) for step in steps]
         return bytes(memoryview(mx.concatenate(results)[mx.argsort(mx.array(list(chain(*steps))))]))  # pyright: ignore[reportArgumentType]
 
-    def _step(self, batch: Batch) -> mx.array:
+    def _step(self, batch: EmbedderBatch) -> mx.array:
         x = self._network(batch, self._settings.poolings).astype(mx.float32)
         for layer in self._dense:
             x = layer(x)
@@ -86,7 +86,7 @@ def load_embedder(
         raise BadInput(f"{name} is a language model", expected="an embedding model or a reranker")
     with recorded_tensors() as tensors:
         network = open_network(directory, settings)
-    if isinstance(network, Decoder) and settings.head == "yes_no":
+    if isinstance(network, PooledDecoder) and settings.head == "yes_no":
         network.answer_ids = _answer_ids(directory, network.vocab_size)
     if platform.keeps_weights:
         compute_in_float32(network)
@@ -119,11 +119,11 @@ def open_network(directory: Path, settings: EmbedderSettings) -> Network:
 
     def classes(config: dict[str, Any]) -> tuple[Any, Any]:
         if config["model_type"] in ENCODERS:
-            return partial(Encoder, has_head=bool(settings.head)), EncoderConfig
+            return partial(TextEncoder, has_head=bool(settings.head)), EncoderConfig
         model_class, arguments_class = _get_classes(config)
 
-        def build(arguments: Any) -> Decoder:
-            return Decoder(model_class(arguments), config, settings.head)
+        def build(arguments: Any) -> PooledDecoder:
+            return PooledDecoder(model_class(arguments), config, settings.head)
 
         return build, arguments_class
 
@@ -132,7 +132,7 @@ def open_network(directory: Path, settings: EmbedderSettings) -> Network:
     weights = checked_weights(directory).files
     with reporting_misfits(directory, weights), directory_with(directory, weights) as chosen:
         network: Any = load_model(chosen, lazy=True, get_model_classes=classes)[0]
-        width = network(Batch([EmbedderInput((0, 0))], pads=True), settings.poolings).shape[1]
+        width = network(EmbedderBatch([EmbedderInput((0, 0))], pads=True), settings.poolings).shape[1]
     for layer in settings.dense:
         if layer.inputs != width:
             raise CorruptModel(f"the Dense layer {layer.file} has {layer.inputs} inputs", expected=str(width))

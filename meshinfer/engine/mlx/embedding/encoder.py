@@ -22,7 +22,7 @@ import mlx.core as mx
 from mlx import nn
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine.mlx.embedding.batch import Batch, Group
+from meshinfer.engine.mlx.embedding.batch import EmbedderBatch, LengthGroup
 from meshinfer.models.formats.embedders import first_position
 
 _QUERY_TOKENS = 512
@@ -140,7 +140,7 @@ def _rotary(config: Mapping[str, Any], layer: int) -> tuple[float, int]:
     return parameters.get(kind, {}).get("rope_theta", base), config.get("local_attention", 128) // 2
 
 
-class Layer(nn.Module):
+class EncoderLayer(nn.Module):
     def __init__(self, config: EncoderConfig, index: int) -> None:
         super().__init__()
         self.config = config
@@ -155,7 +155,7 @@ class Layer(nn.Module):
         self.down = nn.Linear(config.inner_width, config.width)
         self.mlp_norm = nn.LayerNorm(config.width, config.epsilon)
 
-    def __call__(self, x: mx.array, batch: Batch, bias: mx.array | None, kept: mx.array | None) -> mx.array:
+    def __call__(self, x: mx.array, batch: EmbedderBatch, bias: mx.array | None, kept: mx.array | None) -> mx.array:
         """The next states of the rows `kept`, or of all."""
         qkv = self.qkv(self.attention_norm(x) if self.norms_first else x).reshape(len(x), 3 * self.config.heads, -1)
         mixed = mx.concatenate([self._attend(group, qkv, bias) for group in batch.groups])
@@ -171,7 +171,7 @@ class Layer(nn.Module):
         activation = _ACTIVATIONS[self.config.activation]
         return self.down(activation(self.up(x)) if self.gate is None else activation(self.gate(x)) * self.up(x))
 
-    def _attend(self, group: Group, qkv: mx.array, bias: mx.array | None) -> mx.array:
+    def _attend(self, group: LengthGroup, qkv: mx.array, bias: mx.array | None) -> mx.array:
         q, k, v = mx.split(group.of(qkv).swapaxes(1, 2), 3, axis=1)
         depth, length, is_token = q.shape[-1], group.length, group.is_token()
         if self.base:
@@ -205,7 +205,7 @@ def attention_mask(queries: slice, keys: slice, is_token: mx.array | None, windo
     return (seen & (distance <= window)) | (distance == 0) if window else seen
 
 
-class Head(nn.Module):
+class ScoreHead(nn.Module):
     """Sequence classification with one label."""
 
     def __init__(self, config: EncoderConfig) -> None:
@@ -219,7 +219,7 @@ class Head(nn.Module):
         return self.score(self.norm(self.activation(self.dense(pooled))))
 
 
-class Encoder(nn.Module):
+class TextEncoder(nn.Module):
     """See `engine.mlx.embedding.embedder.Network`."""
 
     can_pack = True
@@ -238,11 +238,11 @@ class Encoder(nn.Module):
         self.types = nn.Embedding(config.token_types, width) if config.token_types else None
         self.distances = nn.Embedding(_MPNET_BUCKETS, config.heads) if config.model_type == "mpnet" else None
         self.first_norm = nn.LayerNorm(width, config.epsilon)
-        self.layers = [Layer(config, index) for index in range(config.layers)]
+        self.layers = [EncoderLayer(config, index) for index in range(config.layers)]
         self.last_norm = nn.LayerNorm(width, config.epsilon) if config.model_type == "modernbert" else nn.Identity()
-        self.head = Head(config) if has_head else None
+        self.head = ScoreHead(config) if has_head else None
 
-    def __call__(self, batch: Batch, poolings: tuple[str, ...]) -> mx.array:
+    def __call__(self, batch: EmbedderBatch, poolings: tuple[str, ...]) -> mx.array:
         x = self.words(batch.token_ids())
         if self.positions is not None:
             x += self.positions(batch.positions() + self.config.first_position)
