@@ -71,7 +71,7 @@ def tokenised_prompts(
         if not images:
             return render_text(messages)
         marked = render_text(messages) if is_chat else _plain_with_images(messages, model, most_tokens)
-        token_ids, placed[len(messages)] = _with_images(marked, images)
+        token_ids, placed[len(messages)] = _with_images(marked, images, model)
         return token_ids
 
     def render_text(messages: Messages) -> tuple[int, ...]:
@@ -110,19 +110,37 @@ def _with_image_parts(messages: Messages, images: LaidOutImages) -> Messages:
     return with_parts(messages, part)
 
 
-def _with_images(marked: Sequence[int], images: LaidOutImages) -> tuple[tuple[int, ...], tuple[PromptImage, ...]]:
+def _with_images(
+    marked: Sequence[int], images: LaidOutImages, model: TextSide
+) -> tuple[tuple[int, ...], tuple[PromptImage, ...]]:
     """The tokens of a prompt with those of its images in place of their marks."""
     token_ids: list[int] = []
     placed: list[PromptImage] = []
+    follows_image = False
     for token_id in marked:
-        if token_id < IMAGE_MARK:
-            token_ids.append(token_id)
-            continue
-        image, layout = images[token_id - IMAGE_MARK]
-        ids, place = place_image(image.digest, layout, len(token_ids))
+        ids, place = [token_id], None
+        if token_id >= IMAGE_MARK:
+            image, layout = images[token_id - IMAGE_MARK]
+            ids, place = place_image(image.digest, layout, 0)
+        if token_ids and (place or follows_image):
+            # Inkling's template writes the marker before an image, and so does llama.cpp's layout.
+            if not follows_image and token_ids[-1] == ids[0] and model.special_name(ids[0]):
+                token_ids.pop()
+            elif merged := _merged_newlines(token_ids[-1], ids[0], model):
+                token_ids.pop()
+                ids[:1] = merged
+        if place:
+            placed.append(replace(place, start=len(token_ids)))
         token_ids += ids
-        placed.append(place)
+        follows_image = place is not None
     return tuple(token_ids), tuple(placed)
+
+
+def _merged_newlines(one: int, other: int, model: TextSide) -> tuple[int, ...]:
+    """The one token for two tokens of newlines, if there is one. Gemma 3's layout begins and ends with newlines."""
+    texts = [model.token_text(each)[0] for each in (one, other)]
+    merged = model.encode_answer("".join(texts)) if all(set(text) == {"\n"} for text in texts) else ()
+    return merged if len(merged) == 1 else ()
 
 
 def _plain_with_images(messages: Messages, model: TextSide, most_tokens: int) -> list[int]:

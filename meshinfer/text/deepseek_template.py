@@ -21,6 +21,11 @@ DEEPSEEK_TYPES = ("deepseek_v4", "deepseek_v41", "deepseek4", "deepseek41")
 
 _SOURCE = Template("""\
 {%- set thinks = enable_thinking if enable_thinking is defined else thinking | default(true) -%}
+{%- macro shown(content) -%}
+  {%- for part in ([{'text': content}] if content is string else content) -%}
+    {{- '\\n\\n' if not loop.first -}}{{- '<｜deepseek_image｜>' if part.type == 'image' else part.text -}}
+  {%- endfor -%}
+{%- endmacro -%}
 {%- set system = '<｜System｜>' if $is_v41 else '' -%}
 {%- set last = namespace(question=-1, role='') -%}
 {%- for message in messages -%}
@@ -42,7 +47,7 @@ $tools
     {%- set last.role = 'system' -%}
   {%- elif message.role != 'assistant' -%}
     {{- '\\n\\n' if last.role == 'user' else '<｜User｜>' -}}
-    {{- '<tool_result>%s</tool_result>' % message.content if message.role == 'tool' else message.content -}}
+    {{- '<tool_result>%s</tool_result>' % shown(message.content) if message.role == 'tool' else shown(message.content) -}}
     {%- set last.role = 'user' -%}
   {%- else -%}
     <｜Assistant｜>

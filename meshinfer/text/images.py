@@ -68,8 +68,8 @@ class ImageTemplate:
             )
         except BadInput:
             return ""
-        if not re.search(r"probe_a\s*probe_z", plain):  # it ignores a list, prints it, or makes a message of each part
-            return ""
+        if not re.search(r"probe_a\s*probe_z", plain):  # it makes a message of each part, ignores a list, or prints it
+            return next((marker for marker in reversed(re.findall("<[^<>]+>", shown)) if marker not in plain), "")
         # An image that is moved behind the texts may begin like the marker that follows it.
         start = min(len(commonprefix([plain, shown])), plain.index("probe_z") + len("probe_z"))  # noqa: RUF071 - no paths
         return shown[start:].removesuffix(plain[start:]).strip() if shown.endswith(plain[start:]) else ""

@@ -12,6 +12,7 @@ import pytest
 from meshinfer.text import deepseek_template
 from meshinfer.text.chat_template import ChatTemplate
 from meshinfer.text.model import TextModel
+from meshinfer.wire.images import IMAGE_MARK
 from meshinfer_testing.text import write_tiny_text
 
 TOOLS = [{"type": "function", "function": {"name": "weather", "description": "Größe 'a' \"b\"", "parameters": {}}}]
@@ -76,3 +77,11 @@ def test_without_mlx_vlm_tools_are_described_in_the_models_form(tmp_path: Path, 
 def test_a_template_in_the_files_takes_precedence(tmp_path: Path):
     model = model_of(tmp_path, "deepseek_v4", "{{ messages[0].content }}")
     assert model.prompt_text(model.render_chat([QUESTION])) == QUESTION["content"]
+
+
+def test_an_image_is_a_paragraph_of_its_own(tmp_path: Path):
+    model = model_of(tmp_path, "deepseek_v41")
+    ids = model.render_chat([{"role": "user", "content": [{"type": "image"}, {"type": "text", "text": "What?"}]}])
+    at = ids.index(IMAGE_MARK)
+    assert model.prompt_text(ids[:at]).endswith("<｜User｜>")
+    assert model.prompt_text(ids[at + 1 :]).startswith("\n\nWhat?<｜Assistant｜>")

@@ -61,7 +61,10 @@ _TEMPLATES = {
     "images last": (_template(_MOVED), "user: a «0»«1»|"),
     "numbered images": (_template(_each("<image>{{ loop.index }}")), "user:«0» a «1»|"),
     "only text parts": (_template(_each("")), "user:«0» a «1»|"),
-    "a message for each part": (_template(_each("<s><image>", "<s>{{ p.text }}")), "user:«0» a «1»|"),
+    "a message for each part, as Inkling": (
+        _template(_each("<s><image>", "<s>{{ p.text }}")),
+        "user:<s>«0»<s> a <s>«1»|",
+    ),
     "prints a list": (_template("{{ m.content }}"), "user:«0» a «1»|"),
     "fails on a list": (_template("{{ m.content + '' }}"), "user:«0» a «1»|"),
 }
