@@ -71,6 +71,7 @@ def list_models(
     home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
 ) -> None:
     """List the models of this node and of the mesh (if an agent runs), those of other programs here, and some to pull."""
+    from meshinfer.api.embeddings.tasks import card_capabilities
     from meshinfer.cli.forms import chosen_forms
     from meshinfer.models.catalogue import catalogue
     from meshinfer.models.progress import running_pulls
@@ -79,7 +80,9 @@ def list_models(
     store = store_of(home)
     elsewhere, sizes, transfers = _mesh_models(api, home, api_key)
     forms = chosen_forms(None if transfers is None else agent_url(api, home), api_key, home)
-    capabilities = {} if transfers is None else model_capabilities(agent_url(api, home), api_key)
+    cards = (manifest.info.card for manifest in store.manifests())
+    capabilities: dict[str, list[str]] = {card.model_id: card_capabilities(card) for card in cards}
+    capabilities |= {} if transfers is None else model_capabilities(agent_url(api, home), api_key)
     if transfers is None:
         transfers = [{"node_name": "this node", **asdict(report)} for report in running_pulls(store.root)]
     rows: list[dict[str, Any]] = [

@@ -15,6 +15,7 @@ import openai
 import pytest
 
 from meshinfer.python_api import Node
+from meshinfer_testing.small_model import link_store
 from tests.e2e.command import meshinfer
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, LocalMesh, client, get, local_mesh, wait_until
 from tests.engine.embedding.references import EMBEDDER, RERANKER, recorded, unpacked
@@ -89,8 +90,9 @@ def test_reranking_has_the_scores_and_the_order_of_the_cross_encoder(mesh: Local
 
 def test_hundreds_of_requests_at_once_all_succeed(mesh: LocalMesh):
     """Open WebUI sends one for each chunk of a document."""
-    create, texts = client(mesh.url("beta")).embeddings.create, recorded()["texts"][:10]
-    with ThreadPoolExecutor(200) as pool:
+    texts = recorded()["texts"][:10]
+    with client(mesh.url("beta")) as asking, ThreadPoolExecutor(200) as pool:
+        create = asking.embeddings.create
         vectors = list(pool.map(lambda text: create(model=EMBEDDER, input=text).data[0].embedding, texts * 30))
     for start in range(0, len(vectors), len(texts)):
         _check(vectors[start : start + len(texts)])
@@ -106,6 +108,15 @@ def test_a_python_program_embeds_and_reranks(mesh: LocalMesh):
     node = Node(mesh.url("alpha"))
     _check(node.embed(EMBEDDER, recorded()["texts"]))
     assert node.rerank(RERANKER, "How many people live in Berlin?", list(FOLDER.values()))[0][0] == 2
+
+
+def test_the_list_names_the_tasks_without_an_agent(mesh: LocalMesh, tmp_path: Path):
+    link_store(tmp_path, mesh.model_store)
+    rows = json.loads(meshinfer("models", "list", "--json", home=tmp_path).stdout)
+    assert {row["id"]: row["capabilities"] for row in rows if row["held"]} == {
+        EMBEDDER: ["embedding"],
+        RERANKER: ["rerank"],
+    }
 
 
 @pytest.mark.parametrize("library", ["langchain_openai", "langchain_ollama"])

@@ -52,6 +52,8 @@ from meshinfer.models.store import ModelStore
 from meshinfer.serving.model_files.pulls import Pull
 
 _MAX_NAME_CHARACTERS = 256
+_searching = trio.CapacityLimiter(1)
+"""One search of other programs' stores at a time. Those of a burst of requests would starve the event loop."""
 _ANNOUNCE_SECONDS = 10.0
 """How long to wait until this node announces a model that it has stored. It polls every 2 s."""
 
@@ -221,9 +223,11 @@ async def take_found_model(backend: Backend, name: object) -> None:
     def held() -> set[ModelId]:
         return {entry.model_id for entry in backend.models()}
 
-    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARACTERS or _is_among(name, known := held()):
+    if not isinstance(name, str) or len(name) > _MAX_NAME_CHARACTERS or _is_among(name, held()):
         return
-    if found := await trio.to_thread.run_sync(_found_instead, name, known):
+    async with _searching:
+        found = await trio.to_thread.run_sync(_found_instead, name, held())
+    if found:
         await backend.fetch(found.model_id, lambda _done, _total: None)
         with trio.move_on_after(_ANNOUNCE_SECONDS):
             await wait_until(lambda: found.model_id in held(), 0.1)
