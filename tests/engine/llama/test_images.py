@@ -24,6 +24,7 @@ from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.stored_pieces import StoredRanges
 from meshinfer.planning.model_card import TYPICAL_IMAGE_SIZE
 from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, place_image
+from meshinfer.wire.steps import CacheOperation, StepControl
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.test_blocks import Stages, slow, text_of
 from tests.engine.llama.tiny_projectors import FAMILIES, write_vision_model
@@ -104,7 +105,7 @@ def logits_of_mtmd(directory: Path) -> Any:
     for picture, text in zip(PICTURES, (BETWEEN, AFTER), strict=True):
         pixels, chunks = Pillow.open(io.BytesIO(picture.data)).tobytes(), mtmd.mtmd_input_chunks_init()
         bitmap = mtmd.mtmd_bitmap_init(
-            picture.width, picture.height, ctypes.cast(pixels, ctypes.POINTER(ctypes.c_uint8))
+            picture.width, picture.height, ctypes.cast(ctypes.c_char_p(pixels), ctypes.POINTER(ctypes.c_uint8))
         )
         marker = mtmd.mtmd_input_text(mtmd.mtmd_default_marker(), len(mtmd.mtmd_default_marker()), False, True)
         assert mtmd.mtmd_tokenize(encoder, chunks, ctypes.byref(marker), (ctypes.c_void_p * 1)(bitmap), 1) == 0
@@ -199,6 +200,20 @@ def test_sessions_with_and_without_images_decode_in_one_batch(tmp_path: Path):
 
 
 @pytest.mark.slow
+def test_accepted_draft_tokens_run_again_at_their_positions_after_an_image(tmp_path: Path):
+    stages = stages_of(write_vision_model("qwen35", tmp_path))
+    (stage,), prompt = stages.stages, Prompt.of(stages)
+    stages.start(1, images=prompt.images)
+    stages.run(1, prompt.ids[:-1])
+    end, lengths = len(prompt.ids), {1: len(prompt.ids) + 3}
+    draft = StepControl(cache=1, rows=((1, end - 1, 4),), samples=True)
+    stage.forward(draft, stage.token_array([[prompt.ids[-1], FURTHER[0], 9, 9]]), ())
+    stage.detach(StepControl(operations=(CacheOperation("trim", 1, rows=(2,)),)), lengths, ())
+    stages.lengths = lengths
+    assert_close(stages.logits(1, FURTHER[1:]), logits_of_mtmd(tmp_path)[2:])
+
+
+@pytest.mark.slow
 def test_a_step_with_a_part_of_a_bidirectional_run_is_refused(tmp_path: Path):
     stages = stages_of(write_vision_model("gemma3", tmp_path))
     prompt = Prompt.of(stages)
@@ -212,7 +227,8 @@ def test_the_encoder_pauses_after_each_layer_and_can_be_stopped_there(tmp_path: 
     features, yields = encoded(encoder, PICTURES[0])
     assert yields > 3
     stopped = encoder.encode(PICTURES[1])
-    next(stopped), next(stopped)
+    next(stopped)
+    next(stopped)
     assert encoder.layout(56, 40).runs[0].tokens == len(features)
     stopped.close()
     np.testing.assert_array_equal(encoded(encoder, PICTURES[0])[0], features)
