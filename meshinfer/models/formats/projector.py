@@ -14,6 +14,7 @@ from typing import Self
 
 from meshinfer.models.formats.filenames import PROJECTOR, SHARD, gguf_type
 from meshinfer.models.formats.gguf import GGML_TYPES, GgufHeader, read_header
+from meshinfer.models.formats.gguf_architectures import gguf_pooling
 
 _PREFERRED_TYPES = ("F16", "FP16", "BF16", "Q8_0", "F32", "FP32", "")
 """Encoders lose more by quantisation than language models. Most CPUs compute F16 faster than BF16."""
@@ -127,6 +128,8 @@ class Projector:
             return "is not a projector"
         if not header.metadata.get("clip.has_vision_encoder"):
             return "has no vision encoder"
+        if gguf_pooling(model) is not None:
+            return "is not used for embeddings"
         if kind in _OTHER_POSITIONS:
             return f"has the type {kind}, whose positions meshinfer does not support"
         if kind not in _SCALED and kind not in _TILED:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,8 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.filenames import PROJECTOR
-from meshinfer.models.formats.projector import chosen_projector
+from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.formats.projector import Projector, chosen_projector
 from meshinfer.models.manifest import has_projector
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import bytes_in, pieces_in
@@ -53,6 +55,12 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 )
 def test_the_projector_is_chosen_by_name_and_type(names: str, others: str, chosen: str | None) -> None:
     assert chosen_projector(names.split(), "gemma-3-4b-it-Q4_K_M.gguf", others.split()) == chosen
+
+
+def test_an_embedding_model_takes_no_projector(files: dict[str, Path]) -> None:
+    model, projector = read_header(files[WEIGHTS]), Projector(read_header(files["mmproj-F16.gguf"]))
+    assert not projector.refusal(model)
+    assert "embeddings" in projector.refusal(replace(model, metadata={**model.metadata, "qwen35.pooling_type": 3}))
 
 
 def test_a_plan_knows_the_projector_and_only_its_spans_have_its_tensors(
