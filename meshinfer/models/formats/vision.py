@@ -32,7 +32,7 @@ from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS
 
 log = logging.getLogger(__name__)
 
-Settings = Mapping[str, Any]
+_Settings = Mapping[str, Any]
 
 PROCESSOR_CONFIGS = "preprocessor_config.json", "processor_config.json"
 """Where transformers 4 and 5 save the image processor's settings."""
@@ -57,7 +57,7 @@ _LAYER = re.compile(r"\.(?:layers|blocks|resblocks)\.(\d+)\.")
 _FLOATS = frozenset({"F16", "BF16", "F32"})
 
 
-class Cut(NamedTuple):
+class ImageCut(NamedTuple):
     """What an image of some size becomes."""
 
     tiles: int
@@ -75,71 +75,71 @@ class VisionFamily:
     """Its class, below `mlx_vlm.models`."""
     placeholder: str
     """What the processor expands. A chat template may write further tokens around it."""
-    cut: Callable[[Settings, Settings, int, int], Cut]
+    cut: Callable[[_Settings, _Settings, int, int], ImageCut]
     """From the model's config, the image processor's settings, and an image's width and height."""
     has_mrope: bool = False
     needs_settings: bool = False
     """Its image processor has no defaults."""
 
 
-def _number(settings: Settings, path: str, default: int) -> int:
+def _number(settings: _Settings, path: str, default: int) -> int:
     """The positive integer at a path such as `size.longest_edge`, or `default`."""
     value: Any = settings
     for key in path.split("."):
-        value = cast("Settings", value).get(key) if isinstance(value, Mapping) else None
+        value = cast("_Settings", value).get(key) if isinstance(value, Mapping) else None
     return value if type(value) is int and 0 < value < 2**31 else default
 
 
-def _grid(width: int, height: int, token_side: int, merge: int, most_tokens: int) -> Cut:
+def _grid(width: int, height: int, token_side: int, merge: int, most_tokens: int) -> ImageCut:
     tokens = max(1, min(math.ceil(width / token_side) * math.ceil(height / token_side), most_tokens))
-    return Cut(1, tokens * merge**2, tokens)
+    return ImageCut(1, tokens * merge**2, tokens)
 
 
-def _idefics_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+def _idefics_cut(config: _Settings, settings: _Settings, width: int, height: int) -> ImageCut:
     tile = _number(settings, "max_image_size.longest_edge", 364)
     scale = _number(settings, "size.longest_edge", 4 * tile) / max(width, height) / tile
     tiles = math.ceil(width * scale) * math.ceil(height * scale) if settings.get("do_image_splitting", True) else 1
     tiles += tiles > 1  # the whole image follows
     patches = (tile // _number(config, "vision_config.patch_size", 14)) ** 2
-    return Cut(tiles, patches, tiles * patches // _number(config, "scale_factor", 2) ** 2)
+    return ImageCut(tiles, patches, tiles * patches // _number(config, "scale_factor", 2) ** 2)
 
 
-def _qwen_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+def _qwen_cut(config: _Settings, settings: _Settings, width: int, height: int) -> ImageCut:
     merge = _number(config, "vision_config.spatial_merge_size", 2)
     side = merge * _number(config, "vision_config.patch_size", 14)
     most_pixels = _number(settings, "max_pixels", _number(settings, "size.longest_edge", 1280 * 28 * 28))
     return _grid(width, height, side, merge, most_pixels // side**2)
 
 
-def _gemma4_cut(_config: Settings, settings: Settings, _width: int, _height: int) -> Cut:
+def _gemma4_cut(_config: _Settings, settings: _Settings, _width: int, _height: int) -> ImageCut:
     tokens = _number(settings, "max_soft_tokens", 280)
-    return Cut(1, tokens * _number(settings, "pooling_kernel_size", 3) ** 2, tokens)
+    return ImageCut(1, tokens * _number(settings, "pooling_kernel_size", 3) ** 2, tokens)
 
 
-def _gemma3_cut(config: Settings, _settings: Settings, _width: int, _height: int) -> Cut:
+def _gemma3_cut(config: _Settings, _settings: _Settings, _width: int, _height: int) -> ImageCut:
     side = _number(config, "vision_config.image_size", 896) // _number(config, "vision_config.patch_size", 14)
-    return Cut(1, side**2, _number(config, "mm_tokens_per_image", 256))
+    return ImageCut(1, side**2, _number(config, "mm_tokens_per_image", 256))
 
 
-def _mistral_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+def _mistral_cut(config: _Settings, settings: _Settings, width: int, height: int) -> ImageCut:
     merge = _number(config, "spatial_merge_size", 2)
     shrink = max(1, max(width, height) / _number(settings, "size.longest_edge", 1024))
     side = merge * _number(config, "vision_config.patch_size", 14)
     return _grid(int(width / shrink), int(height / shrink), side, merge, MAX_IMAGE_TOKENS)
 
 
-def _budget_cut(most_tokens: int, _config: Settings, settings: Settings, width: int, height: int) -> Cut:
+def _budget_cut(most_tokens: int, _config: _Settings, settings: _Settings, width: int, height: int) -> ImageCut:
     merge = _number(settings, "merge_size", 2)
     side = merge * _number(settings, "patch_size", 14)
     return _grid(width, height, side, merge, _number(settings, "max_image_tokens", most_tokens))
 
 
-def _inkling_cut(config: Settings, settings: Settings, width: int, height: int) -> Cut:
+def _inkling_cut(config: _Settings, settings: _Settings, width: int, height: int) -> ImageCut:
     merge = _number(config, "vision_config.adapter_merge_size", 2)
     return _grid(width, height, _number(settings, "size.width", 40), merge, MAX_IMAGE_TOKENS)
 
 
-def _deepseek_cut(config: Settings, _settings: Settings, width: int, height: int) -> Cut:
+def _deepseek_cut(config: _Settings, _settings: _Settings, width: int, height: int) -> ImageCut:
     merge = _number(config, "vision_config.downsample_ratio", 3)
     side = merge * _number(config, "vision_config.patch_size", 14)
     return _grid(width, height, side, merge, _number(config, "vision_config.max_image_tokens", 1024))
@@ -173,7 +173,7 @@ VISION_FAMILIES: dict[str, VisionFamily] = {
 """By model type. Each is compared with mlx-vlm in the tests, its encoder and its stages."""
 
 
-def is_bidirectional(config: Settings) -> bool:
+def is_bidirectional(config: _Settings) -> bool:
     """Whether the tokens of an image attend to each other in both directions."""
     return config["model_type"] == "gemma3" or _text(config).get("use_bidirectional_attention") == "vision"
 
@@ -209,7 +209,7 @@ def vision_card(directory: Path, layer_count: int, hidden_size: int, vocab_size:
         return None
     side = math.isqrt(MAX_IMAGE_PIXELS)
     typical, largest = (family.cut(config, settings, *size) for size in (TYPICAL_IMAGE_SIZE, (side, side)))
-    deepstack: Any = cast("Settings", config["vision_config"]).get("deepstack_visual_indexes") or ()
+    deepstack: Any = cast("_Settings", config["vision_config"]).get("deepstack_visual_indexes") or ()
     # Gemma 4's small models project the input into every layer.
     feeds_all = config["model_type"] == "gemma4" and _text(config).get("hidden_size_per_layer_input", True)
     feature_bytes = 4 * largest.tokens * hidden_size * (1 + len(deepstack))
@@ -240,7 +240,7 @@ class _Tower:
     other_elements: int
     """Of the matrices before and after them."""
 
-    def flops(self, cut: Cut) -> int:
+    def flops(self, cut: ImageCut) -> int:
         attention = 4 * self.layers * self.width * cut.patches**2
         return cut.tiles * (2 * self.layer_elements * cut.patches + attention) + 2 * self.other_elements * cut.tokens
 
@@ -260,7 +260,7 @@ def _measure(tensors: Sequence[TensorHeader], bits: int) -> _Tower | None:
     return _Tower(len(layers), min(rows), max(rows), elements(in_layers), elements(matrices) - elements(in_layers))
 
 
-def _step_bytes(config: Settings, tower: _Tower, cut: Cut) -> int:
+def _step_bytes(config: _Settings, tower: _Tower, cut: ImageCut) -> int:
     """Peak memory while an image is encoded, in float32. Measured on a CPU with towers of the real widths."""
     pixels = cut.tiles * cut.patches * _number(config, "vision_config.patch_size", 20) ** 2
     mlp = cut.patches * (2 * tower.inner_width + 4 * tower.width)
@@ -280,13 +280,13 @@ def _bytes(tensors: Sequence[TensorHeader]) -> TensorBytes:
     return TensorBytes(total - float_bytes, sum(math.prod(each.shape) for each in floats), float_bytes)
 
 
-def _processor_settings(directory: Path) -> Settings:
+def _processor_settings(directory: Path) -> _Settings:
     """Those of the image processor."""
     old, new = (read_json(directory / name) if (directory / name).exists() else {} for name in PROCESSOR_CONFIGS)
     nested = new.get("image_processor")
-    return {**old, **cast("Settings", nested)} if isinstance(nested, Mapping) else old
+    return {**old, **cast("_Settings", nested)} if isinstance(nested, Mapping) else old
 
 
-def _text(config: Settings) -> Settings:
+def _text(config: _Settings) -> _Settings:
     text = config.get("text_config")
-    return cast("Settings", text) if isinstance(text, Mapping) else config
+    return cast("_Settings", text) if isinstance(text, Mapping) else config

@@ -7,7 +7,7 @@ import io
 import itertools
 import warnings
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +40,8 @@ LIBRARY_ERRORS = (
     ImportError,
 )
 """If a model's files do not match, mlx-vlm and transformers fail with any of these."""
+_ANY_DAY = datetime(2025, 1, 1, tzinfo=UTC)
+"""For templates that print the date, which is no part of an image."""
 
 
 class ImageProcessor:
@@ -127,7 +129,7 @@ def _image_text(directory: Path, tokenizer: Any, placeholder: str) -> str:
     """What the origin takes out of a prompt for each image (`text.images`). A template that knows no images writes nothing."""
     source = template_sources(directory, read_object(directory / "tokenizer_config.json")).chat
     names = {name: token for name, token in tokenizer.special_tokens_map.items() if isinstance(token, str)}
-    written = ImageTemplate(ChatTemplate(source, names, datetime.now), "").image_text if source else ""
+    written = ImageTemplate(ChatTemplate(source, names, lambda: _ANY_DAY), "").image_text if source else ""
     return written if placeholder in written else placeholder
 
 
