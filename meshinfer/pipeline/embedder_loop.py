@@ -1,6 +1,6 @@
 """The main loop of a runner that serves an embedding model or a reranker. It is the only seat of its instance.
 
-    origins ──EmbedBatch, CancelSession──► queue (`embedder_queue`) ──steps──► engine ──Embedded, SessionFailed──► origins
+    origins ──EmbedBatch, CancelSession──► queue (`embedder_queue`) ──steps──► engine ──BatchVectors, SessionFailed──► origins
 
 For its agent, it is like any other seat (`seat_loop`). A batch counts as a session, and a step as a prefill.
 """
@@ -28,9 +28,9 @@ from meshinfer.wire.records import (
     MAX_VECTOR_BYTES,
     ORIGIN_RECORDS,
     RUNNER_RECORDS,
+    BatchVectors,
     CancelSession,
     EmbedBatch,
-    Embedded,
     RunnerRecord,
     SessionFailed,
 )
@@ -188,7 +188,7 @@ class EmbedderLoop:
             start = end
             if batch.computed == len(batch.record.inputs):
                 self._queue.remove(batch)
-                _send(batch.channel, Embedded(batch.record.session_id, b"".join(batch.vectors)))
+                _send(batch.channel, BatchVectors(batch.record.session_id, b"".join(batch.vectors)))
 
     def _embed(self, inputs: Sequence[EmbedderInput]) -> bytes:
         lengths = [len(each.token_ids) for each in inputs]

@@ -20,7 +20,7 @@ For images, only with a first stage that has a vision encoder:
 An embedder takes batches instead of sessions:
 
     origin → runner                  EmbedBatch, CancelSession
-    runner → origin                  Embedded, or SessionFailed
+    runner → origin                  BatchVectors, or SessionFailed
 
 A record is a msgpack map in a frame of kind RECORD (`wire.frames`). Activations use other kinds of frames.
 """
@@ -272,7 +272,7 @@ class EmbedBatch:
 
 
 @dataclass(frozen=True, slots=True)
-class Embedded:
+class BatchVectors:
     """Embedder → origin: the result of a batch, as `engine.interface.Embedder.embed` returns it."""
 
     session_id: WireSessionId
@@ -280,11 +280,11 @@ class Embedded:
 
 
 OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile | EmbedBatch
-SessionRecord = Prefilled | Token | SessionFailed | Layout | Embedded
+SessionRecord = Prefilled | Token | SessionFailed | Layout | BatchVectors
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
 ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile, EmbedBatch)
-RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted, Embedded)
+RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted, BatchVectors)
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

@@ -39,7 +39,7 @@ REPEAT_SECONDS = 0.1
 """A batch is repeated if its lane needs `REPEAT_GAIN` times as long, plus this. Lowering them wastes work on noise."""
 
 
-class Job:
+class EmbedJob:
     """One request, until all its vectors are there."""
 
     def __init__(self, request: EmbedRequest) -> None:
@@ -54,10 +54,10 @@ class Job:
 
 
 @dataclass(eq=False, slots=True)
-class Batch:
+class InputBatch:
     """Some inputs of a job."""
 
-    job: Job
+    job: EmbedJob
     indices: list[int]
     tokens: int
     flights: list[Flight] = field(default_factory=list["Flight"])
@@ -67,7 +67,7 @@ class Batch:
 class Flight:
     """A batch on one lane."""
 
-    batch: Batch
+    batch: InputBatch
     lane: Lane
 
 
@@ -105,7 +105,7 @@ class Dispatch:
         self.lanes: list[Lane] = []
         """Of equally fast ones, the first is used first, so that the others can become idle."""
         self._vector_bytes = vector_bytes
-        self._waiting: dict[bool, dict[str, deque[Job]]] = {False: {}, True: {}}
+        self._waiting: dict[bool, dict[str, deque[EmbedJob]]] = {False: {}, True: {}}
         """By `is_bulk` and client: the jobs with unsent inputs, in the order of their turns."""
         self._unsent_tokens = {False: 0, True: 0}
         self._abandoned: list[Flight] = []
@@ -118,10 +118,10 @@ class Dispatch:
         rate = sum(lane.rate for lane in self.lanes)
         return sum(self._unsent_tokens.values()) / rate if rate else 0.0
 
-    def add(self, job: Job) -> None:
+    def add(self, job: EmbedJob) -> None:
         self._queue(job, job.unsent)
 
-    def remove(self, job: Job) -> None:
+    def remove(self, job: EmbedJob) -> None:
         """Stop working on a job."""
         clients, client = self._waiting[job.is_bulk], job.request.client
         if job.unsent:
@@ -160,7 +160,7 @@ class Dispatch:
                 other.lane.measure(batch.tokens, now)
             self._abandon(other)
 
-    def fail(self, job: Job, error: MeshinferError) -> None:
+    def fail(self, job: EmbedJob, error: MeshinferError) -> None:
         job.error = error
         self.remove(job)
 
@@ -187,7 +187,7 @@ class Dispatch:
         idle = (lane for lane in self.lanes if not lane.flights)
         return started + [_start(batch, lane, now) for lane in idle if (batch := self._straggler(lane, now))]
 
-    def _queue(self, job: Job, indices: Iterable[int]) -> None:
+    def _queue(self, job: EmbedJob, indices: Iterable[int]) -> None:
         self._unsent_tokens[job.is_bulk] += sum(job.lengths[index] for index in indices)
         jobs = self._waiting[job.is_bulk].setdefault(job.request.client, deque())
         if job not in jobs:
@@ -202,7 +202,7 @@ class Dispatch:
         """A lane that is not measured counts as the fastest, so that it gets work and shows its speed."""
         return {lane: lane.rate if lane.seconds else self._best_rate for lane in self.lanes}
 
-    def _next_batch(self, lane: Lane, *, is_bulk: bool) -> Batch | None:
+    def _next_batch(self, lane: Lane, *, is_bulk: bool) -> InputBatch | None:
         """Cut the lane's next batch from the job whose turn it is. None if the lane should wait."""
         clients = self._waiting[is_bulk]
         if not clients or not _has_room(lane, is_bulk=is_bulk):
@@ -222,7 +222,7 @@ class Dispatch:
             this_elsewhere = min((queued[each] + tokens) / rates[each] for each in rates)
             if (own + tokens) / rate > max(all_elsewhere, this_elsewhere):
                 return None
-        batch = Batch(job, [job.unsent.popleft() for _ in range(count)], tokens)
+        batch = InputBatch(job, [job.unsent.popleft() for _ in range(count)], tokens)
         self._unsent_tokens[is_bulk] -= tokens
         if job.unsent:
             jobs.rotate(-1)
@@ -233,9 +233,9 @@ class Dispatch:
             clients[client] = jobs
         return batch
 
-    def _straggler(self, idle: Lane, now: float) -> Batch | None:
+    def _straggler(self, idle: Lane, now: float) -> InputBatch | None:
         """The batch of another lane that gains most if the idle one repeats it."""
-        rates, left = self._rates(), dict[Batch, float]()
+        rates, left = self._rates(), dict[InputBatch, float]()
         for lane in self.lanes:
             tokens = 0
             for flight in sorted(lane.flights, key=lambda each: each.batch.job.is_bulk):
@@ -254,7 +254,7 @@ def _has_room(lane: Lane, *, is_bulk: bool) -> bool:
     return is_short_of_work and len(same) < MAX_OPEN_BATCHES // 2
 
 
-def _first_inputs(job: Job, wanted_tokens: float, most: int) -> tuple[int, int]:
+def _first_inputs(job: EmbedJob, wanted_tokens: float, most: int) -> tuple[int, int]:
     """The number and the tokens of the job's next inputs that make up about `wanted_tokens`. At least one."""
     count = tokens = 0
     for index in job.unsent:
@@ -264,7 +264,7 @@ def _first_inputs(job: Job, wanted_tokens: float, most: int) -> tuple[int, int]:
     return count, tokens
 
 
-def _start(batch: Batch, lane: Lane, now: float) -> Flight:
+def _start(batch: InputBatch, lane: Lane, now: float) -> Flight:
     flight = Flight(batch, lane)
     if not lane.flights:
         lane.since = now

@@ -13,7 +13,7 @@ import trio
 from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import InstanceId, SessionId
 from meshinfer.planning.model_card import EmbedderCard
-from meshinfer.serving.embeddings.dispatch import Dispatch, Flight, Job, Lane
+from meshinfer.serving.embeddings.dispatch import Dispatch, EmbedJob, Flight, Lane
 from meshinfer.serving.embeddings.scaling import Scaling
 from meshinfer.serving.instances import Instance, keeping_order
 from meshinfer.serving.placement.planner_client import PlannerClient
@@ -21,7 +21,7 @@ from meshinfer.serving.sessions.answering import SILENCE_SECONDS
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.placement import Placement
-from meshinfer.wire.records import EmbedBatch, Embedded, SessionFailed
+from meshinfer.wire.records import BatchVectors, EmbedBatch, SessionFailed
 from meshinfer.wire.requests import GenerationFailed
 
 log = logging.getLogger(__name__)
@@ -73,7 +73,7 @@ class Lanes:
         self._scaling = Scaling(this_node, planner, placement)
         self._instances: dict[Lane, Instance] = {}
         self._retry_at: dict[_Key, float] = {}
-        self._jobs: dict[Job, _Waiter] = {}
+        self._jobs: dict[EmbedJob, _Waiter] = {}
         self._flights: dict[Flight, trio.CancelScope] = {}
         self._has_jobs = trio.Event()
         self._numbers = itertools.count()
@@ -94,19 +94,19 @@ class Lanes:
             if self._scaling.is_due(sum(job.missing for job in self._jobs), self._dispatch.backlog_seconds):
                 self._nursery.start_soon(self._scaling.add_instances)
 
-    def add(self, job: Job, progressed: Callable[[], None]) -> None:
+    def add(self, job: EmbedJob, progressed: Callable[[], None]) -> None:
         """Begin a job. `progressed` is called for each batch of this model. `remove` must follow."""
         self._jobs[job] = _Waiter(progressed)
         self._dispatch.add(job)
         self._has_jobs.set()
 
-    def remove(self, job: Job) -> None:
+    def remove(self, job: EmbedJob) -> None:
         """End a job, and cancel its batches."""
         del self._jobs[job]
         self._dispatch.remove(job)
         self._pump()
 
-    async def complete(self, job: Job, ready: Instance) -> None:
+    async def complete(self, job: EmbedJob, ready: Instance) -> None:
         """Wait for all vectors of the job. It uses the `ready` instance, and all others.
 
         Raises:
@@ -211,7 +211,7 @@ class Lanes:
         finally:
             channels.end(batch.session_id, cancel=record is None)
         match record:
-            case Embedded(_, vectors):
+            case BatchVectors(_, vectors):
                 return vectors
             case SessionFailed(_, BadInput.code, what):
                 raise BadInput(what)

@@ -38,7 +38,7 @@ _LONGEST_TICK_SECONDS = 0.25
 
 
 @dataclass(slots=True)
-class Pressure:
+class RecentWork:
     """How long a model has lately had work that several instances could share. Pure."""
 
     seconds: float = 0.0
@@ -61,7 +61,7 @@ class Scaling:
         self._this_node = this_node
         self._planner = planner
         self._placement = placement
-        self._pressure = Pressure()
+        self._recent = RecentWork()
         self._high_at = -math.inf
         self._not_before = -math.inf
         self._served_at: dict[NodeId, float] = {}
@@ -71,9 +71,9 @@ class Scaling:
         self._served_at |= {each.placement.seats[0].node_id: trio.current_time() for each in instances}
 
     def is_due(self, inputs: int, backlog_seconds: float) -> bool:
-        """Whether to call `add_instances` now. See `Pressure.is_high`."""
+        """Whether to call `add_instances` now. See `RecentWork.is_high`."""
         now = trio.current_time()
-        if not self._pressure.is_high(inputs, backlog_seconds, now):
+        if not self._recent.is_high(inputs, backlog_seconds, now):
             return False
         self._high_at = now
         if now < self._not_before or self._this_node.settings.instances_per_model == 1:

@@ -14,7 +14,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
 from meshinfer.planning.model_card import EmbedderCard
-from meshinfer.serving.embeddings.dispatch import Job
+from meshinfer.serving.embeddings.dispatch import EmbedJob
 from meshinfer.serving.embeddings.lanes import Lanes
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
@@ -28,7 +28,7 @@ from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.requests import GenerationFailed, Waiting
 
 
-class Embeddings:
+class EmbedRequests:
     """The lanes of all models. Their tasks run in `nursery`."""
 
     def __init__(
@@ -53,11 +53,11 @@ class Embeddings:
             progressed()
             with trio.move_on_after(KEEP_ALIVE_SECONDS):
                 await watch.changed()
-        job = Job(request)
+        job = EmbedJob(request)
         await self._attempt_until_done(job, card, progressed)
         return b"".join(job.vectors)
 
-    async def _attempt_until_done(self, job: Job, card: EmbedderCard, progressed: Callable[[], None]) -> None:
+    async def _attempt_until_done(self, job: EmbedJob, card: EmbedderCard, progressed: Callable[[], None]) -> None:
         model_id, mesh, retries = job.request.model_id, self._this_node.mesh, Retries()
         watch, avoid = mesh.changes(), frozenset[NodeId]()
         begun: Begun | None = None

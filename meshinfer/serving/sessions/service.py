@@ -20,7 +20,7 @@ from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
-from meshinfer.serving.embeddings.service import Embeddings
+from meshinfer.serving.embeddings.service import EmbedRequests
 from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
@@ -65,7 +65,7 @@ class Sessions:
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._warm_instances = WarmInstances()
         self._layouts = LayoutCache()
-        self._embeddings: Embeddings | None = None
+        self._embeddings: EmbedRequests | None = None
         self._embedding = 0
         """How many of `_running` are requests for embeddings."""
         self._nursery: trio.Nursery | None = None
@@ -76,7 +76,7 @@ class Sessions:
         """Run the tasks of all requests until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._embeddings = Embeddings(self._this_node, self._planner, self._channels, nursery)
+            self._embeddings = EmbedRequests(self._this_node, self._planner, self._channels, nursery)
             try:
                 await trio.sleep_forever()
             finally:

@@ -8,15 +8,15 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from meshinfer.base.ids import ModelId, SessionId
-from meshinfer.serving.embeddings.dispatch import Dispatch, Flight, Job, Lane
-from meshinfer.serving.embeddings.scaling import Pressure
+from meshinfer.serving.embeddings.dispatch import Dispatch, EmbedJob, Flight, Lane
+from meshinfer.serving.embeddings.scaling import RecentWork
 from meshinfer.testing.exact_embedder import DIMENSIONS, exact_vectors
 from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
 
 
-def job_of(lengths: Sequence[int], client: str = "") -> Job:
+def job_of(lengths: Sequence[int], client: str = "") -> EmbedJob:
     inputs = tuple(EmbedderInput((number,) * length) for number, length in enumerate(lengths))
-    return Job(EmbedRequest(SessionId("s"), ModelId("m"), inputs, client))
+    return EmbedJob(EmbedRequest(SessionId("s"), ModelId("m"), inputs, client))
 
 
 class Nodes:
@@ -36,7 +36,7 @@ class Nodes:
         self.dispatch.lanes.append(lane)
         self._rates[lane], self._free_at[lane] = rate, 0.0
 
-    def run(self, job: Job, meanwhile: Callable[[], None] = lambda: None) -> float:
+    def run(self, job: EmbedJob, meanwhile: Callable[[], None] = lambda: None) -> float:
         """Go on until the job is complete, and return how long that took."""
         began = self.now
         while job.missing:
@@ -123,5 +123,5 @@ def test_vectors_of_another_size_fail_their_job() -> None:
 def test_only_work_that_can_be_shared_asks_for_more_nodes(
     inputs: int, backlog_seconds: float, every: int, is_high: bool
 ) -> None:
-    pressure = Pressure()
-    assert any(pressure.is_high(inputs, backlog_seconds, tick / 10) for tick in range(0, 600, every)) == is_high
+    recent = RecentWork()
+    assert any(recent.is_high(inputs, backlog_seconds, tick / 10) for tick in range(0, 600, every)) == is_high
