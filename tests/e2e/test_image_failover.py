@@ -32,6 +32,7 @@ def test_a_response_has_the_tokens_of_mlx_vlm_across_a_kill(source: Path, tmp_pa
             if text := chunk.choices[0].delta.content:
                 pieces.append(text)
                 if len(pieces) == 2:
+                    assert mesh.runners(victim), "the node has lost its seat before the kill"
                     mesh.agents[victim].kill()
         (repaired,) = instances(url)
         assert {seat["node_id"] for seat in repaired["seats"]} == {mesh.node_id(holders[1 - lost_seat])}
