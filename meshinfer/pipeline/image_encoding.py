@@ -23,7 +23,7 @@ from meshinfer.pipeline.image_positions import span_of
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.waiting_sessions import ScheduledSession
 from meshinfer.wire.images import Image, PromptImage
-from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, Layout, SessionFailed
+from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, LayoutReply, SessionFailed
 
 log = logging.getLogger(__name__)
 
@@ -66,11 +66,11 @@ class ImageEncoding:
         """The session whose image is being encoded, if there is one."""
         return self._encoding[:1] if self._encoding else ()
 
-    def layout(self, ask: AskLayout) -> Layout | SessionFailed:
+    def layout(self, ask: AskLayout) -> LayoutReply | SessionFailed:
         """The reply to an origin."""
         try:
             with self._encoder() as encoder:
-                return Layout(ask.session_id, encoder.layout(ask.width, ask.height))
+                return LayoutReply(ask.session_id, encoder.layout(ask.width, ask.height))
         except MeshinferError as error:
             return SessionFailed(ask.session_id, error.code, str(error)[:2048])
 

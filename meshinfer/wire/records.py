@@ -13,7 +13,7 @@ If the response has to match a grammar, the last stage gets it first:
 For images, only with a first stage that has a vision encoder:
 
     origin → first stage             AskLayout, before the prompt is built
-    first stage → origin             Layout, or SessionFailed
+    first stage → origin             LayoutReply, or SessionFailed
     first stage → origin             ImageWanted, if it lacks an image's features
     origin → first stage             ImageFile
 
@@ -173,7 +173,7 @@ class AskLayout:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class LayoutReply:
     """First stage → origin: the reply to `AskLayout`."""
 
     session_id: WireSessionId
@@ -280,11 +280,11 @@ class BatchVectors:
 
 
 OriginRecord = OpenSession | CancelSession | UseGrammar | AskLayout | ImageFile | EmbedBatch
-SessionRecord = Prefilled | Token | SessionFailed | Layout | BatchVectors
+SessionRecord = Prefilled | Token | SessionFailed | LayoutReply | BatchVectors
 """What an open session hears."""
 RunnerRecord = SessionRecord | GrammarReady | ImageWanted
 
 ORIGIN_RECORDS = Registry(OpenSession, CancelSession, UseGrammar, AskLayout, ImageFile, EmbedBatch)
-RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, Layout, ImageWanted, BatchVectors)
+RUNNER_RECORDS = Registry(Prefilled, Token, SessionFailed, GrammarReady, LayoutReply, ImageWanted, BatchVectors)
 MAX_RECORD_BYTES = 24 * 1024 * 1024
 """Enough for an OpenSession with the longest accepted prompt: 2²² token ids of at most 5 bytes each."""

@@ -35,7 +35,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.cache_rules import ALL_MODELS
-from meshinfer.wire.records import Layout, OpenSession, Prefilled, SessionFailed, SessionRecord, Token
+from meshinfer.wire.records import OpenSession, Prefilled, SessionFailed, SessionRecord, Token
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 
 log = logging.getLogger(__name__)
@@ -315,8 +315,6 @@ class Answering:
                     )
                 do = _ASK_AGAIN if kind is PeerLost else "try again in a moment"
                 raise kind(f"node {self.this_node.called(node)} ended the response: {what}", do=do)
-            case Layout():
-                pass  # only `image_layouts` asks for them
             case Token():
                 if self.attempts.log.accept(record):
                     instance = self.attempts.log.instance
@@ -326,4 +324,6 @@ class Answering:
                         Generated(record.index, record.token_id, *logprobs, record.cached_tokens, nodes, record.drafts)
                     )
                     return record.finish
+            case _:
+                pass  # a reply to another kind of request
         return ""

@@ -14,7 +14,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.wire.images import ImageLayout
-from meshinfer.wire.records import AskLayout, Layout, SessionRecord
+from meshinfer.wire.records import AskLayout, LayoutReply, SessionRecord
 from meshinfer.wire.requests import Finished
 
 MOST_TOKENS = 2**19
@@ -70,7 +70,7 @@ class LayoutQuery(Answering):
         return True
 
     async def _take(self, node: NodeId, record: SessionRecord) -> Literal["", "stop", "length"]:
-        if not isinstance(record, Layout):
+        if not isinstance(record, LayoutReply):
             return await super()._take(node, record)
         self._reply = record.layout
         return "stop"
