@@ -115,7 +115,7 @@ _STDIN = "-"
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class CommandInput:
     """The arguments of a command, and what its standard input holds."""
 
     typed: str
@@ -240,7 +240,7 @@ def _format_options(answer_format: str | None) -> dict[str, Any]:
     raise typer.BadParameter("expected json, or the text of a JSON schema", param_hint="--format")
 
 
-def _embed(dials: Dials, question: Question | None, *, as_json: bool) -> None:
+def _embed(dials: Dials, question: CommandInput | None, *, as_json: bool) -> None:
     """Print the vector of a text, as Ollama does."""
     if question is None or question.image:
         raise BadInput(f"{dials.model} does not support chat", do=f'give it a text: `meshinfer run {dials.model} "…"`')
@@ -253,7 +253,7 @@ def _embed(dials: Dials, question: Question | None, *, as_json: bool) -> None:
 
 
 def _talk(
-    dials: Dials, system: str | None, question: Question | None, home: Path | None, *, as_json: bool, verbose: bool
+    dials: Dials, system: str | None, question: CommandInput | None, home: Path | None, *, as_json: bool, verbose: bool
 ) -> None:
     messages: list[Message] = [{"role": "system", "content": system}] if system else []
     if question is None:
@@ -268,7 +268,7 @@ def _talk(
         show_answer(dials, messages, terminal_page())
 
 
-def read_question(words: Sequence[str]) -> Question | None:
+def read_question(words: Sequence[str]) -> CommandInput | None:
     """What to ask: the arguments, and piped text or a piped image. None if there is neither, and a person at the terminal.
 
     Raises:
@@ -286,13 +286,13 @@ def read_question(words: Sequence[str]) -> Question | None:
     else:
         content = sys.stdin.buffer.read() if _brings_text() else b""
     if image_format(content):
-        return Question(question, image=content)
+        return CommandInput(question, image=content)
     piped = _text(content, "standard input")
     if not (piped.strip() or question.strip()):
         raise BadInput(
             "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
         )
-    return Question(question, piped.rstrip("\n") if question else piped)
+    return CommandInput(question, piped.rstrip("\n") if question else piped)
 
 
 def _brings_text() -> bool:
