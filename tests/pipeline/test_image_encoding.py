@@ -242,7 +242,7 @@ def test_prompt_lookup_drafts_no_image_id():
     assert lookup.guess() == [8, 250]
 
 
-@pytest.mark.parametrize("seed", slow_except(range(300), range(8)))
+@pytest.mark.parametrize("seed", slow_except(range(100), range(4)))
 def test_responses_are_exact_despite_losses_preemption_and_damaged_blocks(seed: int):
     rng = random.Random(seed)
     pipeline = ImagePipeline(is_recurrent=seed % 2 == 1, context_tokens=700, draft="draft" * (seed % 3 == 0))

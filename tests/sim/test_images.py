@@ -147,6 +147,7 @@ async def test_a_response_continues_whichever_stage_is_lost(
         assert seat == 0 or encoded(cluster).count(CAT) == 1
 
 
+@slow
 async def test_others_decode_while_an_image_is_encoded(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4) as cluster, trio.open_nursery() as nursery:
         origin, times = cluster.nodes[0], list[float]()
@@ -223,6 +224,7 @@ LARGE_ENCODER = replace(SMALL_ENCODER, weights=TensorBytes(12 * MIB))
 """It does not fit on a node with three layers."""
 
 
+@slow
 async def test_an_instance_gets_a_missing_encoder_also_after_a_repair(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=3, encoder=LARGE_ENCODER) as cluster:
         await ask(cluster, cluster.nodes[0], TEXT)

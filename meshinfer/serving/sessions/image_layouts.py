@@ -20,7 +20,7 @@ from meshinfer.wire.requests import Finished
 MOST_TOKENS = 2**19
 """In all cached layouts: some 20 MB, and over a hundred sizes of the largest images."""
 
-Size = tuple[int, int]
+ImageSize = tuple[int, int]
 """Width and height."""
 
 
@@ -28,17 +28,17 @@ class LayoutCache:
     """The layouts that this origin has learnt, by the model's digest and the image's size. Pure."""
 
     def __init__(self) -> None:
-        self._layouts: OrderedDict[tuple[str, Size], ImageLayout] = OrderedDict()
+        self._layouts: OrderedDict[tuple[str, ImageSize], ImageLayout] = OrderedDict()
         """The least recently used first."""
 
-    def find(self, digest: str, sizes: Iterable[Size]) -> dict[Size, ImageLayout]:
+    def find(self, digest: str, sizes: Iterable[ImageSize]) -> dict[ImageSize, ImageLayout]:
         """The layouts of those sizes that are known."""
         found = {size: self._layouts[digest, size] for size in sizes if (digest, size) in self._layouts}
         for size in found:
             self._layouts.move_to_end((digest, size))
         return found
 
-    def add(self, digest: str, size: Size, layout: ImageLayout) -> None:
+    def add(self, digest: str, size: ImageSize, layout: ImageLayout) -> None:
         self._layouts[digest, size] = layout
         tokens = sum(len(each.token_ids) for each in self._layouts.values())
         while tokens > MOST_TOKENS:
@@ -49,8 +49,8 @@ class LayoutCache:
 class LayoutQuery(Answering):
     """Adds the layouts of `sizes` to `found` and to the `cache`. Its request has no prompt."""
 
-    sizes: tuple[Size, ...]
-    found: dict[Size, ImageLayout]
+    sizes: tuple[ImageSize, ...]
+    found: dict[ImageSize, ImageLayout]
     cache: LayoutCache
     _reply: ImageLayout | None = None
 

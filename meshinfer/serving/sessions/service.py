@@ -25,7 +25,7 @@ from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
-from meshinfer.serving.sessions.image_layouts import LayoutCache, LayoutQuery, Size
+from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.embeddings import EmbedRequest
@@ -121,7 +121,9 @@ class Sessions:
             scope.cancel()
         return scope is not None
 
-    async def image_layouts(self, model_id: ModelId, workload: Workload, sizes: Sequence[Size]) -> list[ImageLayout]:
+    async def image_layouts(
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[ImageSize]
+    ) -> list[ImageLayout]:
         """The tokens of images of these sizes. Unless they are known here, this places the model with its vision encoder.
 
         Raises:
