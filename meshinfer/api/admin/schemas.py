@@ -113,7 +113,7 @@ class RemarksAnswer(TypedDict):
     remarks: dict[str, list[NodeRemark]]
 
 
-class Architecture(TypedDict):
+class ModelModalities(TypedDict):
     input_modalities: list[Literal["text", "image"]]
 
 
@@ -138,7 +138,7 @@ class ModelAnswer(TypedDict):
     context_length: NotRequired[int]
     max_model_len: NotRequired[int]
     max_input_tokens: NotRequired[int]
-    architecture: NotRequired[Architecture]
+    architecture: NotRequired[ModelModalities]
     capabilities: NotRequired[Capabilities]
 
 

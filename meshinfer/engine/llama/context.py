@@ -20,7 +20,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.describe import card_of
-from meshinfer.engine.llama.layer_range import LayerRange, Logits, RangeContext, StepImages
+from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange, Logits, RangeContext
 from meshinfer.engine.llama.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.state_format import State, logged_memories
@@ -109,7 +109,7 @@ class Context:
         tokens: Array,
         hidden: Array | None,
         logits: Logits,
-        images: StepImages | None = None,
+        images: ImageBatch | None = None,
     ) -> Array:
         """As `RangeContext.run`."""
         threads, began = _threads(), time.monotonic()

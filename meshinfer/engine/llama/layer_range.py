@@ -53,7 +53,7 @@ class CacheFull(OutOfMemory):
 
 
 @dataclass(frozen=True, slots=True)
-class StepImages:
+class ImageBatch:
     """The images of a step's sessions."""
 
     by_row: Sequence[Sequence[PromptImage]]
@@ -322,7 +322,7 @@ class RangeContext:
         tokens: NDArray[np.int32],
         hidden: NDArray[np.float32] | None = None,
         logits: Logits = "last",
-        images: StepImages | None = None,
+        images: ImageBatch | None = None,
     ) -> NDArray[np.float32]:
         """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
 
@@ -386,7 +386,7 @@ class RangeContext:
             for begin in range(0, length, self._most_tokens):
                 yield group, begin, min(begin + self._most_tokens, length), None
 
-    def _image_parts(self, images: StepImages, positions: Sequence[int], ids: list[list[int]]) -> list[list[RunPart]]:
+    def _image_parts(self, images: ImageBatch, positions: Sequence[int], ids: list[list[int]]) -> list[list[RunPart]]:
         """The parts of runs in each row. Their image ids in `ids` are replaced by placeholders."""
         if not self._takes_images:
             raise ProtocolError("a session with images", expected="none in a placement without a vision encoder")
@@ -414,7 +414,7 @@ class RangeContext:
                 for begin in range(first, last, self._most_tokens):
                     yield [row], begin, min(begin + self._most_tokens, last), starts.get(first)
 
-    def _compute_image(self, part: RunPart, position: int, images: StepImages) -> None:
+    def _compute_image(self, part: RunPart, position: int, images: ImageBatch) -> None:
         """Compute the batch, which begins at `position`, as features. Later stages do too: some layers treat these differently."""
         model, count = self._layers.model, self._batch.size
         features = np.zeros((count, lc.llama_model_n_embd_inp(model)), np.float32)

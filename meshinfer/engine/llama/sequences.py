@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.context import Context
-from meshinfer.engine.llama.layer_range import Logits, StepImages
+from meshinfer.engine.llama.layer_range import ImageBatch, Logits
 from meshinfer.engine.llama.library import failure
 from meshinfer.engine.llama.state_format import State
 
@@ -107,7 +107,7 @@ class SequenceTable:
         tokens: Array,
         hidden: Array | None,
         logits: Logits,
-        images: StepImages | None = None,
+        images: ImageBatch | None = None,
     ) -> Array:
         """Run the layers on one row for each cache, as `RangeContext.run` does."""
         self.prepare(caches, tokens.size)

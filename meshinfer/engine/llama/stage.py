@@ -28,7 +28,7 @@ from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.block_codec import BlockCodec
 from meshinfer.engine.llama.context import MOST_SEQUENCES, CacheTraits, Context, ContextSize
 from meshinfer.engine.llama.draft_model import LlamaDraftModel
-from meshinfer.engine.llama.layer_range import LayerRange, StepImages
+from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange
 from meshinfer.engine.llama.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.engine.llama.state_format import SAMPLE_TOKENS
 from meshinfer.engine.llama.vision_encoder import MtmdEncoder
@@ -232,9 +232,9 @@ class LlamaStage(PipelineStage):
                 outputs[part] = results
         return (outputs,) if self.outputs else None
 
-    def _images(self, sessions: Iterable[int]) -> StepImages | None:
+    def _images(self, sessions: Iterable[int]) -> ImageBatch | None:
         by_row = [self.images_of(session) for session in sessions]
-        return StepImages(by_row, self.image_features) if any(by_row) else None
+        return ImageBatch(by_row, self.image_features) if any(by_row) else None
 
     def _cache_of(self, session: int, position: int) -> KvSequence:
         if self._sessions.running(session) is None:
