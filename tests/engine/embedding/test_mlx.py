@@ -106,6 +106,16 @@ def test_quantised_conversions_run(name: str, tmp_path: Path) -> None:
     assert np.linalg.norm(found - expected(name)) < 0.05 * np.linalg.norm(expected(name))
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_unused_pooler_does_not_replace_robertas_head(order: int, tmp_path: Path) -> None:
+    source = write_tiny(tmp_path, "xlm-roberta-classifier")
+    tensors = mx.load(str(source / "model.safetensors"))
+    tensors |= {f"roberta.pooler.dense.{kind}": -tensors[f"classifier.dense.{kind}"] for kind in ("weight", "bias")}
+    network = encoder.TextEncoder(encoder.EncoderConfig.from_dict(read_json(source / "config.json")), has_head=True)
+    found = network.sanitize(dict(list(tensors.items())[::order]))
+    assert mx.array_equal(found["head.dense.weight"], tensors["classifier.dense.weight"])
+
+
 def test_a_seat_fetches_no_tensors_of_other_heads(tmp_path: Path) -> None:
     _, uses = MlxEngine().describe(write_tiny(tmp_path, "bert-bare"), ModelId("tiny/model"))
     by_name = {name: use.layer for (_, name), use in uses.items()}

@@ -260,7 +260,8 @@ class TextEncoder(nn.Module):
     def sanitize(self, weights: Mapping[str, mx.array]) -> dict[str, mx.array]:
         """The tensors by the paths of the modules, without those of other heads."""
         found: dict[str, mx.array] = {}
-        for name, array in weights.items():
+        # RoBERTa's classifier has its own dense layer, but older files also keep the pooler. The later one counts.
+        for name, array in sorted(weights.items(), key=lambda item: "pooler." not in item[0]):
             module, _, kind = _PREFIX.sub("", name).rpartition(".")
             layer = _LAYER.fullmatch(module)
             if own := _OWN_NAMES.get(layer[2] if layer else module):
