@@ -2,7 +2,7 @@
 
 A card without a kind of weights is outdated: no measured speed applies to it, so plans for the model rest on estimates.
 So is one that does not say what its recurrent layers compute, or which layers share a KV cache, or that lacks the MTP
-head or the vision encoder of its files, or that takes Qwen3-Embedding for a language model.
+head or the vision encoder of its files, or that takes Qwen3-Embedding or Qwen3-Reranker for a language model.
 Without an index of pieces, other nodes can only copy the whole model. The engine reads the model's headers again, and all
 its data for the digest, which must not have changed. This happens in another process, in the background; until then the
 model is served with its old description.
@@ -20,10 +20,10 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_jobs import Describe, describe
-from meshinfer.models.formats.embedders import task_by_name
+from meshinfer.models.formats.embedders import embedder_settings, task_by_name
 from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
-from meshinfer.models.manifest import has_code, has_gguf
+from meshinfer.models.manifest import has_code
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
@@ -45,8 +45,9 @@ def _needs_renewal(store: ModelStore, info: ModelInfo) -> bool:
         return True
     if info.card.vision is None and _vision_of(store.path(info.card.model_id), info.card):
         return True
-    if info.card.embedder is None and task_by_name(info.card.model_type, info.card.model_id) == "embed":
-        return not has_gguf(info)
+    is_misjudged = info.card.embedder is None and task_by_name(info.card.model_type, info.card.model_id)
+    if is_misjudged and embedder_settings(store.path(info.card.model_id), info.card.model_id):
+        return True
     return is_outdated(info.card) or (store.with_index(info.card.model_id) is None and not has_code(info))
 
 

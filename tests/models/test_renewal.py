@@ -9,6 +9,8 @@ import pytest
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
+from meshinfer.models.formats.config import read_json, write_json
+from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all
@@ -48,17 +50,19 @@ def test_an_outdated_card_is_updated_once(store: ModelStore) -> None:
     assert renew_all(store, ProgressObserver(), describe_whole) == ()
 
 
-def test_qwen3_embedding_of_an_earlier_release_becomes_an_embedder(tmp_path: Path) -> None:
+@pytest.mark.parametrize("embedder", ["owner/Qwen3-Embedding-4bit", "owner/Qwen3-Reranker-0.6B"])
+def test_qwen3_embedders_of_an_earlier_release_are_recognised(embedder: str, tmp_path: Path) -> None:
     def earlier(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
         return replace(describe_whole(directory, model_id, watch), model_type="qwen3")
 
     def current(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
         return replace(earlier(directory, model_id, watch), embedder=EmbedderCard("embed", 8))
 
-    store, files = ModelStore(tmp_path / "models"), str(write_tiny_model(tmp_path / "tiny"))
-    for name in ("owner/Qwen3-Embedding-4bit", "owner/Qwen3-4bit"):
-        pull(files, store, lambda _: None, name, describe=earlier)
-    assert renew_all(store, ProgressObserver(), current) == ("owner/Qwen3-Embedding-4bit",)
+    store, files = ModelStore(tmp_path / "models"), write_tiny_model(tmp_path / "tiny")
+    write_json(files / CONFIG, read_json(files / CONFIG) | {"model_type": "qwen3"})
+    for name in (embedder, "owner/Qwen3-4bit"):
+        pull(str(files), store, lambda _: None, name, describe=earlier)
+    assert renew_all(store, ProgressObserver(), current) == (embedder,)
     assert renew_all(store, ProgressObserver(), current) == ()
 
 

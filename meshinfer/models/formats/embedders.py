@@ -18,6 +18,8 @@ from typing import Any, Literal, cast
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.formats.config import MAX_JSON_BYTES, longest_context, read_json
 from meshinfer.models.formats.filenames import CONFIG, MODULES, flat_name, is_model_file
+from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.models.formats.gguf_mlx import BLOCKS
 
 ENCODERS = ("bert", "camembert", "distilbert", "modernbert", "mpnet", "nomic_bert", "roberta", "xlm-roberta")
 """The model types that `engine.mlx.embedding.encoder` implements."""
@@ -37,6 +39,8 @@ POOLINGS = {
 """From the flags `pooling_mode_…` to the values of `pooling_mode`. Several are concatenated in this order."""
 _CLS_MODELS = re.compile(r"bge-|mxbai-embed|arctic-embed|granite-embedding|gte-modernbert", re.IGNORECASE)
 """Conversions for MLX often lack the folder of the pooling. These families take the first token."""
+_QWEN3_EMBEDDERS = re.compile(r"qwen3[-_ ]?(embedding|rerank)")
+"""The word alone also occurs in the names of chat models, such as `Qwen3-4B-untied-embeddings`."""
 _AFTER_PADDING = ("camembert", "mpnet", "roberta", "xlm-roberta")
 """Their positions start after the id of the padding token."""
 
@@ -68,8 +72,8 @@ class EmbedderSettings:
 
 def task_by_name(model_type: str, name: str) -> Literal["", "embed", "rerank"]:
     """Qwen3's embedders have the config of its chat models, and conversions keep no other file that tells them apart."""
-    found = re.search(r"embedding|rerank", name.rpartition("/")[2].casefold()) if model_type == "qwen3" else None
-    return "" if found is None else "rerank" if found[0] == "rerank" else "embed"
+    found = _QWEN3_EMBEDDERS.search(name.rpartition("/")[2].casefold()) if model_type == "qwen3" else None
+    return "" if found is None else "rerank" if found[1] == "rerank" else "embed"
 
 
 def first_position(config: Mapping[str, Any]) -> int:
@@ -81,7 +85,7 @@ def first_position(config: Mapping[str, Any]) -> int:
 
 
 def embedder_settings(directory: Path, name: str = "") -> EmbedderSettings | None:
-    """The settings of the stored model `name`; None for a language model. Reads no tensors.
+    """The settings of the stored model `name`; None for a language model, and for GGUF weights. Reads no tensors.
 
     Raises:
         BadInput: it has a step or a head that is not implemented.
@@ -89,7 +93,7 @@ def embedder_settings(directory: Path, name: str = "") -> EmbedderSettings | Non
     """
     config = read_json(directory / CONFIG)
     model_type = str(config.get("model_type"))
-    if model_type not in (*ENCODERS, *DECODERS):
+    if model_type not in (*ENCODERS, *DECODERS) or BLOCKS in config or stored_gguf(directory):
         return None
     modules, named_task = _modules(directory), task_by_name(model_type, name)
     kinds = [kind for kind, _ in modules]

@@ -20,7 +20,7 @@ from meshinfer.engine.mlx.embedding.embedder import load_embedder
 from meshinfer.wire.embeddings import EmbedderInput
 from tests.engine.embedding.references import NO, TINY_INPUTS, YES, random_tensor, write_json, write_tiny
 from tests.engine.embedding.test_mlx import CPU, expected, results
-from tests.engine.llama.tiny_models import _write
+from tests.engine.llama.tiny_models import _write, tiny_model
 from tests.engine.llama.tiny_recipes import VOCABULARY
 
 INPUTS = [EmbedderInput(tuple(ids)) for ids in TINY_INPUTS]
@@ -102,6 +102,13 @@ def test_a_decoder_computes_long_inputs_in_chunks(name: str, tmp_path: Path, mon
     monkeypatch.setattr(embedder_card, "_CHUNK_TOKENS", 64)
     with closing(converted(write_tiny(tmp_path / "source", name), *MODELS[name], tmp_path / "gguf")) as embedder:
         assert_agrees(embedder, expected(name))
+
+
+def test_a_reranker_that_was_converted_as_a_language_model_stays_one(tmp_path: Path) -> None:
+    file = tiny_model("qwen3", tmp_path).rename(tmp_path / "model.gguf")
+    gguf_model.derive_files([file], tmp_path)
+    card, _ = gguf_model.describe(tmp_path, ModelId("tiny/Qwen3-Reranker-GGUF"), "")
+    assert (card.embedder, card.engine_names) == (None, ("mlx", "llama"))
 
 
 def test_both_engines_agree_on_nomic_bert(tmp_path: Path) -> None:

@@ -75,6 +75,8 @@ def settings_of(directory: Path, name: str, files: dict[str, Any]) -> EmbedderSe
             EmbedderSettings("rerank", ("lasttoken",), 8192, "yes_no"),
         ),
         ("embedding-lab/Qwen3-4B", {"config": QWEN}, None),
+        ("bartowski/rerank-lab_Qwen3-4B", {"config": QWEN}, None),
+        ("a/Qwen3-4B-untied-embeddings", {"config": QWEN}, None),
     ],
 )
 def test_settings_follow_from_the_files(name: str, files: dict[str, Any], expected: Any, tmp_path: Path) -> None:
