@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes
-from meshinfer.planning.engines import BOTH, MLX_ALONE, Engines, cut_points, engines_of
+from meshinfer.planning.engines import BOTH, IDEFICS_TYPES, MLX_ALONE, Engines, cut_points, engines_of
 from meshinfer.planning.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
@@ -90,11 +90,13 @@ def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes
     return " ".join(sentences)
 
 
-def cannot_read_gguf(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
+def cannot_read(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
     """These nodes run an earlier release."""
     old = [node.node_id for node in nodes]
     if card.embedder:
         return f"{names(topology, old)} cannot run embedding models and rerankers. Update meshinfer there."
+    if card.model_type in IDEFICS_TYPES:
+        return f"{names(topology, old)} cannot run the model type {card.model_type}. Update meshinfer there."
     model_id = card.model_id if card.engines or card.draft is None else card.draft.model_id
     return f"{names(topology, old)} cannot read the GGUF files of {model_id}. Update meshinfer there."
 

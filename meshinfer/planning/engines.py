@@ -13,6 +13,8 @@ Engines = tuple[str, ...]
 MLX_ALONE: Engines = (DEFAULT_ENGINE,)
 LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
+IDEFICS_TYPES = ("idefics3", "smolvlm")
+"""Model types that mlx-lm lacks. Releases that read images run their language model as its llama (`engine.mlx.idefics`)."""
 
 
 def engines_of(card: ModelCard) -> Engines:
@@ -25,6 +27,8 @@ def can_read(node: NodeCard, card: ModelCard) -> bool:
     """Whether the node's release knows the files of the model and its draft model. It does if the node has stored them."""
     if card.embedder:
         return node.runs_embedders
+    if card.model_type in IDEFICS_TYPES:
+        return node.reads_images
     if node.reads_gguf:
         return True
     stored = {held.digest for held in node.models}

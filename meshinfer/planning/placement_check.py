@@ -154,7 +154,7 @@ def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: S
         ),
         (
             "engine",
-            partial(engine_texts.cannot_read_gguf, topology, card),
+            partial(engine_texts.cannot_read, topology, card),
             [node for node in nodes if not can_read(node, card)],
         ),
     ]

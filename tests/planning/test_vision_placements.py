@@ -128,6 +128,12 @@ def test_without_an_able_node_text_is_served_and_the_remedy_is_named(changes: di
     assert remedy in refused(nodes).explanation
 
 
+def test_an_earlier_release_gets_no_layers_of_smolvlm():
+    card, old = replace(MODEL, model_type="idefics3"), node(0, 300, reads_images=False)
+    assert best(linked(old, node(1, 130), node(2, 130)), card=card).placement.node_ids == ("node1", "node2")
+    assert "Update meshinfer" in plan(linked(old), card, TEXT, Constraints()).refusals[0].explanation
+
+
 def test_images_for_a_text_model_are_refused():
     assert "takes no images" in refused(mesh(300), PLAIN).explanation
 

@@ -64,7 +64,8 @@ from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import BLOCKS, architecture_of, mlx_refusal
 from meshinfer.models.formats.mtp import FAMILIES, without_head
 from meshinfer.models.formats.own_code import called, check_code, is_trusted
-from meshinfer.models.formats.runnable import IDEFICS_TYPES, check_config
+from meshinfer.models.formats.runnable import check_config
+from meshinfer.planning.engines import IDEFICS_TYPES
 from meshinfer.topology.kv_format import KvFormat
 
 LoadObserver = Callable[[int, int, int], None]
