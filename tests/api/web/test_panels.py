@@ -327,6 +327,16 @@ def test_the_lines_for_a_client_have_this_nodes_address_and_model(
         expect(lines).to_contain_text(re.compile(r"""curl\.exe .* 'Authorization: Bearer a''b"c'"""))
 
 
+def test_the_lines_for_a_client_say_that_the_model_takes_images(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    node.run(node.backend.take_images)
+    with open_page(node, "#/connect") as page:
+        page.get_by_label("Client").select_option("VS Code (Copilot Chat)")
+        expect(page.locator("pre").last).to_contain_text('"vision": true')
+
+
 def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):
