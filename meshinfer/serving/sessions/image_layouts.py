@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from meshinfer.base.ids import NodeId
+from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.wire.images import ImageLayout
@@ -55,10 +55,12 @@ class LayoutQuery(Answering):
     _reply: ImageLayout | None = None
 
     async def _run_on(self, instance: Instance) -> bool:
-        session_id, channels = self.request.session_id, await self.channels.get(instance)
+        channels = await self.channels.get(instance)
         # One at a time: each may take half a second, and the first stage runs other sessions' steps in between.
         for size in self.sizes:
             if size not in self.found:
+                # An id for each size: the reply to an earlier attempt may still arrive.
+                session_id = SessionId(f"{self.request.session_id} {size[0]}x{size[1]}")
                 try:
                     await self._relay(channels.ask(AskLayout(session_id, *size)), channels)
                 finally:
