@@ -17,6 +17,7 @@ from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.sessions.answering import SILENCE_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
@@ -119,6 +120,36 @@ async def test_layouts_outlast_the_loss_of_the_first_stage(autojump_clock: trio.
         await sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
         getattr(cluster, fault)(node_at(cluster, 0))
         assert await sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(20, 2)]) == [exact_layout(20, 2)]
+
+
+@slow
+async def test_a_late_layout_is_not_taken_for_another_size(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh_of(3, layers=4) as cluster, trio.open_nursery() as nursery:
+        await ask(cluster, cluster.nodes[0], (1,))
+        origin, first = bystander(cluster), node_at(cluster, 0)
+        cluster.fabric.speed = replace(SPEED, slice_seconds=5.0)
+        nursery.start_soon(ask, cluster, first, exact_image(b"cat", 20, 1), TEXT)
+        await cluster.until(lambda: bool(encoded(cluster)))
+        # A short false alarm, so that the origin asks for the first size twice.
+        due, alarm = trio.current_time() + SILENCE_SECONDS, frozenset([first.node_id])
+        monkeypatch.setattr(
+            origin.mesh, "doubtful", lambda: alarm if due <= trio.current_time() < due + 0.1 else frozenset()
+        )
+        sizes = [(4, 1), (6, 1), (8, 1)]
+        layouts = await origin.serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, sizes)
+        assert layouts == [exact_layout(*size) for size in sizes]
+
+
+@slow
+async def test_an_impossible_encoder_does_not_wait_for_chats(autojump_clock: trio.testing.MockClock) -> None:
+    async with mesh_of(2, layers=4, encoder=replace(SMALL_ENCODER, extra="vlm")) as cluster:
+        origin = cluster.nodes[0]
+        async with origin.serving.sessions.generate(request_of(cluster, TEXT, tokens=900)):
+            await cluster.until(lambda: any(each.sessions for each in origin.instances()))
+            with trio.fail_after(1), pytest.raises(NoRoom, match="extras install vlm"):
+                await origin.serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
 
 
 @pytest.mark.parametrize("seat", [0, pytest.param(1, marks=slow), pytest.param(2, marks=slow)])

@@ -161,6 +161,12 @@ class Eviction:
                 raise
         return await self.place_first(smaller, evicts, sparing)
 
+    async def could_fit(self, asks: Sequence[Place]) -> bool:
+        """Whether the last of `asks` has a placement after all evictions, if need be with `last_resorts`."""
+        while asks and not await self._planner.fits(asks[-1], self._evictable(asks[-1].model_id)):
+            asks = last_resorts(asks)
+        return bool(asks)
+
     async def _lacks_memory(self, ask: Place) -> bool:
         """Whether `ask` does not fit even after all evictions, in a mesh where `last_resorts` can help."""
         can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
@@ -228,7 +234,7 @@ class Eviction:
         return await self._place(asks[-1])
 
     def _evictable(self, model_id: ModelId) -> list[Instance]:
-        """Instances that may be evicted for a model: outdated ones, and extra ones, and those of models that no node pins."""
+        """Instances that may be evicted for a model: outdated ones, extra ones, and those of models that no node pins."""
         pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
         return [
             each

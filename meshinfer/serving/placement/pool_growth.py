@@ -122,7 +122,10 @@ class PoolGrowth:
                     except NoRoom as error:
                         if tokens >= old.pool_tokens or isinstance(error, MemoryInUse):
                             raise
-                        placed = await self._shrink(running[0], _asks(old, tokens, limit, avoid, images=True)[1])
+                        _, smaller = _asks(old, tokens, limit, avoid, images=True)
+                        if not await self._eviction.could_fit(smaller):  # waiting would hold back chats in vain
+                            raise
+                        placed = await self._shrink(running[0], smaller)
                     await self._eviction.wait_for_resize(placed)
                 elif same_seats:
                     with suppress(NoRoom):
