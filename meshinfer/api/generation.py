@@ -8,9 +8,10 @@ client's protocol.
 
 from __future__ import annotations
 
+import logging
 import math
 import secrets
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,7 +29,7 @@ from meshinfer.api.images.parts import sources_in, without_images
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.truncation import prompt_budget
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, QueueFull
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, QueueFull
 from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
@@ -38,8 +39,11 @@ from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.encoding import PromptTooLong
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
+from meshinfer.wire.images import Image
 from meshinfer.wire.records import DraftCounts, Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, Waiting
+
+log = logging.getLogger(__name__)
 
 # Later than the backend's own deadline, whose error is better: it says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0
@@ -144,16 +148,27 @@ class Generation:
         if not sources:
             return ()
         card = await self._backend.model_card(self.ask.model_id)
-        if card.vision is None:
-            if name := next((source.param for source in sources if not source.in_result), None):
-                raise UnsupportedParameter(
-                    name,
-                    f"'{name}' is an image, and {card.model_id} does not accept images",
-                    do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
-                )
-            self.ask = replace(self.ask, messages=without_images(self.ask.messages))
-            return ()
-        images = await self._images.read(sources)
+        # Those in tool results may be left out: see `parts.UNREADABLE`.
+        needed = next((source.param for source in sources if not source.in_result), None)
+        if card.vision is not None:
+            try:
+                return await self._lay_out(await self._images.read(sources), card, report)
+            except (NoRoom, MissingExtra) as error:
+                if needed:
+                    raise
+                log.warning("%s does not get the images of tool results: %s", card.model_id, error)
+        elif needed:
+            raise UnsupportedParameter(
+                needed,
+                f"'{needed}' is an image, and {card.model_id} does not accept images",
+                do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
+            )
+        self.ask = replace(self.ask, messages=without_images(self.ask.messages))
+        return ()
+
+    async def _lay_out(
+        self, images: Sequence[Image], card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]
+    ) -> LaidOutImages:
         if not any(
             one.placement.model_id == card.model_id and one.state == "ready" for one in self._backend.instances()
         ):

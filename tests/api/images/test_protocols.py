@@ -18,6 +18,7 @@ from meshinfer.api.images import reader
 from meshinfer.api.images.decoding import decode, file_in
 from meshinfer.api.images.process import ImageProcess
 from meshinfer.api.openai.responses.store import Remembered, ResponseMemory, UnknownPrevious
+from meshinfer.base.errors import NoRoom
 from meshinfer.wire.images import FIRST_IMAGE_ID, MAX_IMAGES, Image
 from meshinfer_testing.backend import Script
 from meshinfer_testing.text import tiny_tokenizer
@@ -246,6 +247,19 @@ async def test_a_text_model_refuses_images_except_in_results(tmp_path: Path, dec
         await _post(server, "/v1/messages", messages=[_user(result)])
         assert "shot\n[an image, which you cannot read]" in _prompt(server)
     assert not decoded
+
+
+async def test_results_get_a_note_if_no_node_can_run_the_encoder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    async def refuse(*_: object) -> None:
+        raise NoRoom("Images need the extra vlm on the first node")
+
+    async with seeing(tmp_path) as server:
+        monkeypatch.setattr(server.backend, "image_layouts", refuse)
+        result = {"type": "tool_result", "tool_use_id": "a", "content": [_text("shot"), _block(1)]}
+        await _post(server, "/v1/messages", messages=[_user(result)])
+        assert "shot\n[an image, which you cannot read]" in _prompt(server)
+        refused = await _post(server, CHAT, 503, messages=[_user(_url(1))])
+        assert "the extra vlm" in refused["error"]["message"]
 
 
 async def test_errors_name_the_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
