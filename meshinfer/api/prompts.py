@@ -101,11 +101,8 @@ def _with_image_parts(messages: Messages, images: LaidOutImages) -> Messages:
 
     def part(_: ImageSource) -> dict[str, str | int]:
         index = next(indexes)
-        return {
-            "type": "image",
-            "index": index,
-            "tokens": len(images[index][1].token_ids),
-        }  # `truncation` reads `tokens`
+        tokens = len(images[index][1].token_ids)  # for `truncation`
+        return {"type": "image", "index": index, "tokens": tokens}
 
     return with_parts(messages, part)
 

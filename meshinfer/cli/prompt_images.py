@@ -16,7 +16,6 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
-from urllib.request import url2pathname
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_lookup import model_capabilities
@@ -65,6 +64,8 @@ def split_paths(text: str) -> tuple[str, list[Path], list[str]]:
 def _files_named(written: str) -> Iterator[Path]:
     names = [written, re.sub(r"\\(.)", r"\1", written.replace("'\\''", "'"))]
     if written.startswith("file:///"):
+        from urllib.request import url2pathname  # noqa: PLC0415 - it would delay every command
+
         names = [url2pathname(urlsplit(written).path)]
     # Unlike pathlib, these raise no error for a name that is too long or an unknown user.
     return (Path(name) for name in map(os.path.expanduser, names) if os.path.isfile(name))  # noqa: PTH113

@@ -14,24 +14,22 @@ from contextlib import AbstractContextManager, nullcontext
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, ProtocolError, QueueFull
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Embedder
-from meshinfer.pipeline.channel import Channel
+from meshinfer.pipeline.channel import Channel, send_record
 from meshinfer.pipeline.counters import RunnerCounters
 from meshinfer.pipeline.embedder_queue import EmbedderQueue, QueuedBatch, StepPart
 from meshinfer.pipeline.mailbox import ORIGINS_LANE_RECORDS, Arrived, Broken, Mail, Mailbox, Opened
 from meshinfer.pipeline.seat_loop import IDLE_SECONDS, WARM_UP_TOKENS
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.embeddings import EmbedderInput
-from meshinfer.wire.frames import Frame, FrameKind
+from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import (
     MAX_OPEN_BATCHES,
     MAX_RECORD_BYTES,
     MAX_VECTOR_BYTES,
     ORIGIN_RECORDS,
-    RUNNER_RECORDS,
     BatchVectors,
     CancelSession,
     EmbedBatch,
-    RunnerRecord,
     SessionFailed,
 )
 from meshinfer.wire.runner_control import GiveWay, Linked, LoadSeat, OriginGone, Rebind, RunnerMessage
@@ -188,7 +186,7 @@ class EmbedderLoop:
             start = end
             if batch.computed == len(batch.record.inputs):
                 self._queue.remove(batch)
-                _send(batch.channel, BatchVectors(batch.record.session_id, b"".join(batch.vectors)))
+                send_record(batch.channel, BatchVectors(batch.record.session_id, b"".join(batch.vectors)))
 
     def _embed(self, inputs: Sequence[EmbedderInput]) -> bytes:
         lengths = [len(each.token_ids) for each in inputs]
@@ -208,8 +206,4 @@ class EmbedderLoop:
 
 
 def _fail(channel: Channel, session_id: SessionId, error: MeshinferError) -> None:
-    _send(channel, SessionFailed(session_id, error.code, str(error)[:2048]))
-
-
-def _send(channel: Channel, record: RunnerRecord) -> None:
-    channel.send(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record)))
+    send_record(channel, SessionFailed(session_id, error.code, str(error)[:2048]))

@@ -63,7 +63,7 @@ class InstanceChoice:
         return max(instance.sessions, self._requests[instance.instance_id]) / instance.placement.concurrency
 
     def has_place_elsewhere(self, instance: Instance, *, images: bool = False) -> bool:
-        """Whether requests wait at this instance while another one of its model has a free slot, and perhaps takes `images`."""
+        """Whether requests wait at this instance while another one of its model has a free slot, and an encoder for `images`."""
         placement = instance.placement
         known = {each.instance_id: each for each in self._this_node.instances_of(placement.model_id)}
         here = known.pop(instance.instance_id, None)
@@ -83,8 +83,9 @@ class InstanceChoice:
     ) -> Instance | None:
         """The best known instance of a model; None if there is none.
 
-        Instances with a large enough pool, and with a vision encoder for `images`, come first, even broken ones, since they can be repaired. Among equals, ready
-        comes before loading, placing and broken, then the one that is `warm`, and then the least busy one.
+        Instances with a large enough pool, and with a vision encoder for `images`, come first, even broken ones, since
+        they can be repaired. Among equals, ready comes before loading, placing and broken, then the one that is `warm`, and
+        then the least busy one.
         """
         order = {"ready": 0, "loading": 1, "placing": 2, "broken": 3}
         known = self._this_node.instances_of(model_id)
