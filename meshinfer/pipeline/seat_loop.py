@@ -61,6 +61,7 @@ from meshinfer.wire.records import (
 from meshinfer.wire.runner_control import (
     ChannelLost,
     ClearCache,
+    GiveWay,
     Linked,
     LinkSample,
     LoadSeat,
@@ -298,6 +299,8 @@ class SeatLoop:
                 raise _Rebound(mail)
             case StopRunner():
                 raise SeatStopped
+            case GiveWay():
+                pass  # only embedders give way
 
     def _start(self, channel: Channel) -> None:
         def deliver(frame: Frame) -> None:

@@ -152,7 +152,8 @@ class Projector:
         """An estimate for an image of this size: how often the encoder runs, and on how many tokens each time."""
         side = self.number("patch_size") * self.merge
         if self.kind in _SCALED:
-            most = self.number("image_max_pixels") // side**2 or _SCALED[self.kind][1]
+            pixels = 0 if self.kind.startswith("gemma4") else self.number("image_max_pixels")  # mtmd ignores Gemma's
+            most = pixels // side**2 or _SCALED[self.kind][1]
             return 1, min(most, ceil(width / side) * ceil(height / side))
         tile = self.number("preproc_tile_size") or self.number("image_size") or side
         most = self.number("preproc_max_tiles") + 1 if self.number("preproc_max_tiles") else _TILED[self.kind][1]

@@ -1,4 +1,4 @@
-"""A tiny Qwen 3.5 in GGUF on real agents: the same response to a picture whole, split, and after the encoder's node is lost."""
+"""Tiny models with M-RoPE or bidirectional images on real agents: the same response whole, split, and after a failover."""
 
 from __future__ import annotations
 
@@ -13,39 +13,54 @@ from tests.e2e.command import meshinfer
 from tests.e2e.mesh import client
 from tests.e2e.vision_mesh import picture, question_about
 from tests.engine.llama.tiny_projectors import tiny_projector, write_vision_model
+from tests.engine.mlx.vision_models import write_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def respond(url: str, colour: str) -> tuple[list[str], int]:
-    """The response's tokens, and the cached ones of the prompt."""
+def respond(url: str, colour: str) -> tuple[list[float], float]:
+    """The log-probabilities of the response's tokens, and the cached share of the prompt."""
     messages = [question_about(picture("circle", colour), "What is it?")]
     done = client(url).chat.completions.create(
         model=MODEL, messages=messages, temperature=0, max_tokens=12, logprobs=True
     )
     assert done.usage
     assert done.choices[0].logprobs
-    tokens = [each.token for each in done.choices[0].logprobs.content or ()]
+    logprobs = [each.logprob for each in done.choices[0].logprobs.content or ()]
     details = done.usage.prompt_tokens_details
-    return tokens, (details.cached_tokens or 0) if details else 0
+    return logprobs, (details.cached_tokens or 0) / done.usage.prompt_tokens if details else 0
 
 
-def test_a_picture_gets_the_same_response_whole_split_and_after_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def written(engine: str, family: str, directory: Path) -> Path:
+    """A tiny model with a vision encoder, as `pull` takes it."""
+    if engine == "mlx":
+        return write_model(directory, family)
+    write_vision_model(family, directory)
+    tiny_projector(family, directory / "mmproj.gguf", {"clip.vision.image_max_pixels": 96 * 64})
+    return directory / "model.gguf"
+
+
+@pytest.mark.parametrize(
+    ("engine", "family"), [("llama", "qwen35"), ("llama", "gemma4"), ("mlx", "qwen3_5"), ("mlx", "gemma4")]
+)
+def test_a_picture_gets_the_same_response_whole_split_and_after_a_kill(
+    engine: str, family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     monkeypatch.setenv("MESHINFER_THREADS", "1")
-    source = write_vision_model("qwen35", tmp_path / "source")
-    tiny_projector("qwen35", source / "mmproj.gguf", {"clip.vision.image_max_pixels": 96 * 64})
-    pulled = meshinfer("pull", str(source / "model.gguf"), "--as", MODEL, home=tmp_path / "home", seconds=300)
+    pulled = meshinfer(
+        "pull", str(written(engine, family, tmp_path / "source")), "--as", MODEL, home=tmp_path / "home", seconds=300
+    )
     assert pulled.returncode == 0, pulled.stderr
     with agent_group(OneMachine, tmp_path / "home" / "models", 3, GIB) as group:
-        group.engines, url = ("llama",), group.agents["n2"].url
+        group.engines, url = (engine,), group.agents["n2"].url
         group.place(group.node_ids()[2:])
-        whole, _ = respond(url, "red")
+        whole = pytest.approx(respond(url, "red")[0], abs=1e-3)
         assert respond(url, "blue")[0] != whole
         group.place(group.node_ids()[:2])
         assert respond(url, "red")[0] == whole
         again, cached = respond(url, "red")
         assert again == whole
-        assert cached > 80
+        assert cached > 0.7
         (instance,) = instances(group.agents["n2"])
         assert instance["placement"]["vision"]
         assert len(instance["seats"]) == 2
