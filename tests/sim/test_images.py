@@ -18,6 +18,7 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.sessions.answering import SILENCE_SECONDS
+from meshinfer.serving.sessions.image_layouts import version_of
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
@@ -26,7 +27,7 @@ from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.images import Image
-from meshinfer.wire.messages import Place
+from meshinfer.wire.messages import ModelFile, Place
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
 
 slow = pytest.mark.slow
@@ -103,6 +104,15 @@ async def test_layouts_place_the_model_with_its_usual_pool_and_are_kept(autojump
             await sessions.image_layouts(model_id, WORKLOAD, [(7, 1), (3000, 1)])
         cluster.kill(cluster.nodes[1])
         assert await sessions.image_layouts(model_id, WORKLOAD, [(7, 1)]) == [exact_layout(7, 1)]
+
+
+async def test_layouts_are_not_shared_with_equal_weights_under_another_processor(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with mesh_of(1, layers=2) as cluster:
+        info = await cluster.nodes[0].serving.this_node.model_cards.get(cluster.model.model_id)
+    processors = (ModelFile("preprocessor_config.json", 1, digit * 64) for digit in "ab")
+    assert len({version_of(replace(info, files=(*info.files, each))) for each in processors}) == 2
 
 
 async def test_a_model_without_an_encoder_has_no_layouts(autojump_clock: trio.testing.MockClock) -> None:

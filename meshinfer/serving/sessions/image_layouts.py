@@ -10,10 +10,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.base.ids import NodeId, SessionId, digest_hex
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.wire.images import ImageLayout
+from meshinfer.wire.messages import ModelInfo
 from meshinfer.wire.records import AskLayout, LayoutReply, SessionRecord
 from meshinfer.wire.requests import Finished
 
@@ -24,22 +25,30 @@ ImageSize = tuple[int, int]
 """Width and height."""
 
 
+def version_of(info: ModelInfo) -> str:
+    """Covers the config of the image processor, which the model's own digest does not."""
+    return digest_hex(repr((info.card.model_id, info.card.digest, info.files)).encode())
+
+
 class LayoutCache:
-    """The layouts that this origin has learnt, by the model's digest and the image's size. Pure."""
+    """The layouts that this origin has learnt, by the model's `version_of` and the image's size. Pure."""
 
     def __init__(self) -> None:
         self._layouts: OrderedDict[tuple[str, ImageSize], ImageLayout] = OrderedDict()
         """The least recently used first."""
 
-    def find(self, digest: str, sizes: Iterable[ImageSize]) -> dict[ImageSize, ImageLayout]:
+    def find(self, version: str, sizes: Iterable[ImageSize]) -> dict[ImageSize, ImageLayout]:
         """The layouts of those sizes that are known."""
-        found = {size: self._layouts[digest, size] for size in sizes if (digest, size) in self._layouts}
+        found = {size: self._layouts[version, size] for size in sizes if (version, size) in self._layouts}
         for size in found:
-            self._layouts.move_to_end((digest, size))
+            self._layouts.move_to_end((version, size))
         return found
 
-    def add(self, digest: str, size: ImageSize, layout: ImageLayout) -> None:
-        self._layouts[digest, size] = layout
+    def clear(self) -> None:
+        self._layouts.clear()
+
+    def add(self, version: str, size: ImageSize, layout: ImageLayout) -> None:
+        self._layouts[version, size] = layout
         tokens = sum(len(each.token_ids) for each in self._layouts.values())
         while tokens > MOST_TOKENS:
             tokens -= len(self._layouts.popitem(last=False)[1].token_ids)
@@ -52,6 +61,7 @@ class LayoutQuery(Answering):
     sizes: tuple[ImageSize, ...]
     found: dict[ImageSize, ImageLayout]
     cache: LayoutCache
+    version: str
     _reply: ImageLayout | None = None
 
     async def _run_on(self, instance: Instance) -> bool:
@@ -67,7 +77,7 @@ class LayoutQuery(Answering):
                     channels.end(session_id, cancel=False)
                 assert self._reply is not None
                 self.found[size] = self._reply
-                self.cache.add(instance.placement.model_digest, size, self._reply)
+                self.cache.add(self.version, size, self._reply)
         await self.events.send(Finished("stop", instance.placement.node_ids))
         return True
 

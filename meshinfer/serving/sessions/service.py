@@ -25,7 +25,7 @@ from meshinfer.serving.placement.instance_choice import WarmInstances
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
-from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery
+from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery, version_of
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.embeddings import EmbedRequest
@@ -129,15 +129,16 @@ class Sessions:
         Raises:
             BadInput: the model takes no images, or none of such a size. Otherwise it fails as a request does.
         """
-        card = (await self._this_node.model_cards.get(model_id)).card
-        if card.vision is None:
+        info = await self._this_node.model_cards.get(model_id)
+        if info.card.vision is None:
             raise BadInput(f"{model_id} does not accept images")
-        found = self._layouts.find(card.digest, sizes)
+        version = version_of(info)
+        found = self._layouts.find(version, sizes)
         if missing := tuple(dict.fromkeys(size for size in sizes if size not in found)):
             session_id, workload = SessionId(uuid.uuid4().hex), replace(workload, images=True)
             seconds = self._this_node.settings.request_deadline_seconds
             request = GenerateRequest(session_id, model_id, (), 1, (), Sampling(seed=0), workload, seconds)
-            query = partial(LayoutQuery, sizes=missing, found=found, cache=self._layouts)
+            query = partial(LayoutQuery, sizes=missing, found=found, cache=self._layouts, version=version)
             async with self._serve(request, query) as events:
                 async for _ in events:
                     pass
@@ -206,6 +207,8 @@ class Sessions:
                 await kind(request, events, *parts, progressed, self._waits).run()
         except MeshinferError as failure:
             error = failure
+            if request.images and isinstance(failure, BadInput):
+                self._layouts.clear()  # they may come from a runner of the model's previous version
         finally:
             done.set()
         events.end(error)
