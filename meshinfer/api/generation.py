@@ -401,10 +401,11 @@ def _end_of(answer: TextAnswer, last: Generated | Finished) -> AnswerEnd:
 def _too_long(
     ask: GenerationInput, tokens: int, usable: int, card: ModelCard, *, about: bool = False
 ) -> ContextExceeded:
+    has_images = card.vision and any(sources_in(ask.messages))
     return ContextExceeded(
         "prompt" if ask.prompts else "messages",
         f"the prompt has {'about ' if about else ''}{tokens} tokens, and the context of {card.model_id} is {usable}",
-        do=f"shorten it{_more_context(card, tokens)}",
+        do=f"shorten it{' or send fewer images' if has_images else ''}{_more_context(card, tokens)}",
         prompt_tokens=(tokens, usable - 1),
     )
 

@@ -33,7 +33,7 @@ import typer
 from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import post_and_wait
-from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model
+from meshinfer.cli.agent_lookup import agent_url, embedders, mesh_model, model_capabilities
 from meshinfer.cli.extras import offering_extra
 from meshinfer.cli.load import engine_wishes
 from meshinfer.cli.options import (
@@ -242,8 +242,12 @@ def _format_options(answer_format: str | None) -> dict[str, Any]:
 
 def _embed(dials: Dials, question: CommandInput | None, *, as_json: bool) -> None:
     """Print the vector of a text, as Ollama does."""
+    if "rerank" in model_capabilities(dials.url, dials.api_key).get(dials.model, ()):
+        raise BadInput(f"{dials.model} is a reranker", do=f"post a query and documents to {dials.url}/v1/rerank")
     if question is None or question.image:
-        raise BadInput(f"{dials.model} does not support chat", do=f'give it a text: `meshinfer run {dials.model} "…"`')
+        raise BadInput(
+            f"{dials.model} only computes embeddings of texts", do=f'give it a text: `meshinfer run {dials.model} "…"`'
+        )
     result = post_and_wait(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": question.text})
     if as_json:
         print_json(result)

@@ -28,8 +28,11 @@ _SIGNATURES = {
     "gif": rb"GIF8[79]a",
     "webp": rb"RIFF....WEBP",
     "heic": rb"....ftyp(hei[cxms]|hev[cxms]|m[is]f1)",
+    "avif": rb"....ftypavi[fs]",
+    "bmp": rb"BM....\0\0\0\0",
+    "tiff": rb"II\*\0|MM\0\*",
 }
-_EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf])(?!\.?\w)", re.IGNORECASE)
+_EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf]|avif|bmp|tiff?)(?!\.?\w)", re.IGNORECASE)
 _START = re.compile(r"""(?<![^\s'"`(:,])\S""")
 _ROOTED = re.compile(r"""(?<![^\s'"])(~|\.{0,2}|[A-Za-z]:)[/\\](?:\\ |[^\s'"])+$""")
 _LONGEST_PATH = 1024
@@ -117,7 +120,7 @@ def _read(file: Path) -> bytes:
     except OSError as error:
         raise BadInput(f"{file} cannot be read: {error.strerror}") from error
     if not image_format(content):
-        raise BadInput(f"{file} is not an image", expected="PNG, JPEG, WebP, GIF or HEIC")
+        raise BadInput(f"{file} is not an image", expected="PNG, JPEG, WebP, GIF, HEIC, AVIF, BMP or TIFF")
     _note(f"Added image {file}.")
     return content
 

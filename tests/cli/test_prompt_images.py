@@ -5,12 +5,13 @@ import json
 from pathlib import Path
 from typing import Any
 
+import PIL.Image
 import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.cli.launch import models_to_use
-from meshinfer.cli.prompt_images import split_paths
+from meshinfer.cli.prompt_images import image_format, split_paths
 from meshinfer.cli.repl import Conversation
 from meshinfer.cli.streaming import Dials
 from tests.cli.scripted_agent import ScriptedAgent
@@ -37,6 +38,15 @@ def photo(agent: ScriptedAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 def _chat(agent: ScriptedAgent, *arguments: str, stdin: str | bytes | None = None):
     return CliRunner().invoke(app, ["chat", *arguments, "--api", agent.url], input=stdin)
+
+
+@pytest.mark.parametrize("extension", ["avif", "bmp", "gif", "jpg", "png", "tif", "webp"])
+def test_every_format_of_the_server_is_recognised(tmp_path: Path, extension: str):
+    file = tmp_path / f"green.{extension}"
+    PIL.Image.new("RGB", (8, 8), "green").save(file)
+    assert split_paths(f"What is {file}?")[1] == [file]
+    assert image_format(file.read_bytes())
+    assert not image_format(b"BMW and II*")
 
 
 def _contents(agent: ScriptedAgent) -> list[Any]:

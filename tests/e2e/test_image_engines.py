@@ -41,28 +41,30 @@ def written(engine: str, family: str, directory: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("engine", "family"), [("llama", "qwen35"), ("llama", "gemma4"), ("mlx", "qwen3_5"), ("mlx", "gemma4")]
+    ("engine", "family", "stages"),
+    [("llama", "qwen35", 2), ("llama", "gemma4", 3), ("mlx", "qwen3_5", 2), ("mlx", "gemma4", 2)],
 )
 def test_a_picture_gets_the_same_response_whole_split_and_after_a_kill(
-    engine: str, family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: str, family: str, stages: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setenv("MESHINFER_THREADS", "1")
     pulled = meshinfer(
         "pull", str(written(engine, family, tmp_path / "source")), "--as", MODEL, home=tmp_path / "home", seconds=300
     )
     assert pulled.returncode == 0, pulled.stderr
-    with agent_group(OneMachine, tmp_path / "home" / "models", 3, GIB) as group:
-        group.engines, url = (engine,), group.agents["n2"].url
-        group.place(group.node_ids()[2:])
+    with agent_group(OneMachine, tmp_path / "home" / "models", stages + 1, GIB) as group:
+        origin = group.agents[f"n{stages}"]
+        group.engines, url = (engine,), origin.url
+        group.place(group.node_ids()[stages:])
         whole = pytest.approx(respond(url, "red")[0], abs=1e-3)
         assert respond(url, "blue")[0] != whole
-        group.place(group.node_ids()[:2])
+        group.place(group.node_ids()[:stages])
         assert respond(url, "red")[0] == whole
         again, cached = respond(url, "red")
         assert again == whole
         assert cached > 0.7
-        (instance,) = instances(group.agents["n2"])
+        (instance,) = instances(origin)
         assert instance["placement"]["vision"]
-        assert len(instance["seats"]) == 2
+        assert len(instance["seats"]) == stages
         group.kill(group.name_of(instance["seats"][0]["node_id"]))
         assert respond(url, "red")[0] == whole
