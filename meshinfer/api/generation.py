@@ -25,7 +25,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import AnswerEnd, Ended, GenerationEvent, GenerationInput, TextPiece, Timing, Usage
 from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, UnsupportedParameter, meshinfer_error_in
-from meshinfer.api.images.parts import sources_in, without_images
+from meshinfer.api.images.parts import sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.truncation import prompt_budget
@@ -151,8 +151,10 @@ class Generation:
         # Those in tool results may be left out: see `parts.UNREADABLE`.
         needed = next((source.param for source in sources if not source.in_result), None)
         if card.vision is not None:
+            read = await self._images.read(sources)
+            self.ask = replace(self.ask, messages=without_unreadable(self.ask.messages, map(bool, read)))
             try:
-                return await self._lay_out(await self._images.read(sources), card, report)
+                return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
             except (NoRoom, MissingExtra) as error:
                 if needed:
                     raise

@@ -158,7 +158,7 @@ def models_table(rows: list[dict[str, Any]]) -> Table:
         elif not row["held"]:
             about = f"can be pulled{' as GGUF' if row.get('form') == 'gguf' else ''}: {about}"
         kinds = [_KINDS[name] for name in row.get("capabilities", ()) if name in _KINDS]
-        about = "; ".join(filter(None, [*kinds, about]))
+        about = "; ".join(filter(None, [*(kind for kind in kinds if kind not in about), about]))
         table.add_row(named, size, "yes" if row["held"] else "", str(len(row["nodes"]) or ""), Text(about, style="dim"))
     return table
 

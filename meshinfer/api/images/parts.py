@@ -98,6 +98,17 @@ def without_images(messages: Messages, stand_in: str = UNREADABLE) -> Messages:
     return _changed(messages, text)
 
 
+def without_unreadable(messages: Messages, is_readable: Iterable[bool]) -> Messages:
+    """The messages with `UNREADABLE` in place of some images. `is_readable` is in the order of `sources_in`."""
+    verdicts = iter(is_readable)
+
+    def readable(content: Content) -> Content:
+        parts = [part if isinstance(part, str) else (part,) if next(verdicts) else UNREADABLE for part in content]
+        return joined(parts, "\n") if UNREADABLE in parts else content
+
+    return _changed(messages, readable)
+
+
 def _changed(messages: Messages, change: Callable[[Content], Any]) -> Messages:
     return tuple(
         {**message, "content": change(content)} if isinstance(content := message.get("content"), tuple) else message

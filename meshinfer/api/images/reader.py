@@ -6,6 +6,7 @@ Clients resend all images of a conversation with every turn, so the latest ones 
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -21,6 +22,8 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.long_text import pieces_of
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.wire.images import MAX_IMAGES, Image
+
+log = logging.getLogger(__name__)
 
 MAX_FILE_BYTES = 64 * MIB
 """A photo of 200 megapixels has up to 50 MB."""
@@ -45,26 +48,37 @@ class ImageReader:
         self._cache: OrderedDict[bytes, Image] = OrderedDict()
         """Most recently used last."""
 
-    async def read(self, sources: Sequence[ImageSource]) -> list[Image]:
-        """One image for each source.
+    async def read(self, sources: Sequence[ImageSource]) -> list[Image | None]:
+        """One image for each source. None for those of tool results that cannot be used, or are too old for the limits.
 
         Raises:
-            BadParameter: one cannot be used, or they exceed a limit. The error names the image.
+            BadParameter: another one cannot be used, or they exceed a limit. The error names the image.
         """
-        if len(sources) > MAX_IMAGES:
-            what = f"the request has {len(sources)} images"
-            raise BadParameter(
-                sources[MAX_IMAGES].param, what, expected=f"at most {MAX_IMAGES}", do="remove the oldest"
-            )
-        for source in sources:
+        needed = {index: source for index, source in enumerate(sources) if not source.in_result}
+        if len(needed) > MAX_IMAGES:
+            what, param = f"the request has {len(sources)} images", [*needed.values()][MAX_IMAGES].param
+            raise BadParameter(param, what, expected=f"at most {MAX_IMAGES}", do="remove the oldest")
+        for source in needed.values():
             self._check(source)
-        images: list[Image] = []
-        for source in sources:
-            images.append(await self._read(source))
-            if _size_bytes(images) > MAX_REQUEST_BYTES:
+        images: dict[int, Image] = {}
+
+        async def add(index: int) -> None:
+            image = await self._read(sources[index])
+            if _size_bytes([*images.values(), image]) > MAX_REQUEST_BYTES:
                 what = f"the decoded images have more than {format_bytes(MAX_REQUEST_BYTES)}"
-                raise BadParameter(source.param, what, do="send fewer or smaller images")
-        return images
+                raise BadParameter(sources[index].param, what, do="send fewer or smaller images")
+            images[index] = image
+
+        for index in needed:
+            await add(index)
+        latest = [index for index in reversed(range(len(sources))) if index not in needed]
+        for index in latest[: MAX_IMAGES - len(needed)]:
+            try:
+                self._check(sources[index])
+                await add(index)
+            except BadParameter as error:
+                log.warning("the model does not get an image of a tool result: %s", error)
+        return [images.get(index) for index in range(len(sources))]
 
     def _check(self, source: ImageSource) -> None:
         name, url = source.param, _SCHEME.match(source.data)

@@ -262,6 +262,18 @@ async def test_results_get_a_note_if_no_node_can_run_the_encoder(tmp_path: Path,
         assert "the extra vlm" in refused["error"]["message"]
 
 
+async def test_unusable_and_surplus_images_of_results_become_notes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(reader, "MAX_IMAGES", 4)
+    damaged = {"type": "image", "source": {"type": "base64", "data": "aGk="}}
+    remote = {"type": "image", "source": {"type": "url", "url": "http://127.0.0.1/cat.png"}}
+    result = {"type": "tool_result", "tool_use_id": "a", "content": [_block(1), damaged, _block(2), remote]}
+    async with seeing(tmp_path) as server:
+        await _post(server, "/v1/messages", messages=[_user(result, _block(3))])
+        prompt = _prompt(server)
+        assert prompt.count("[an image, which you cannot read]") == 3
+        assert [f"[{tokens}]" in prompt for tokens in (1, 2, 3)] == [False, True, True]
+
+
 async def test_errors_name_the_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(reader, "MAX_FILE_BYTES", 3000)
     monkeypatch.setattr(reader, "MAX_REQUEST_BYTES", 1000)
