@@ -246,7 +246,7 @@ class FakeBackend:
                 why = "; ".join(refusal.explanation for refusal in preview.refusals)
                 raise NoRoom(f"{place.model_id} has no place: {why}", do="free memory or add a node")
             placement = preview.plans[0].placement
-        placement = replace(placement, mtp=False)  # as the planner does for a model without a head
+        placement = replace(placement, mtp=False, vision=False)  # as the planner does for a model without them
         unknown = [node_id for node_id in placement.node_ids if node_id not in self._topology.by_id]
         if unknown:
             raise NoRoom(f"node {unknown[0]} is not here", do="ask for new previews")
