@@ -14,12 +14,12 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from meshinfer.base.errors import PeerLost
-from meshinfer_testing.real_agents.agent_group import agent_group
+from meshinfer_testing.real_agents.agent_group import agent_group, wait_for
 from meshinfer_testing.real_agents.machines import OneMachine
 from meshinfer_testing.small_model import small_model_store
 from tests.api.web.test_images import hand_over
 from tests.e2e.command import meshinfer
-from tests.e2e.mesh import IS_EXACT, MODEL
+from tests.e2e.mesh import IS_EXACT, MODEL, instances
 from tests.e2e.vision_mesh import picture, reference, smolvlm, vision_mesh
 
 QUESTION = "What are three benefits of walking every day?"
@@ -85,6 +85,14 @@ def test_smolvlm_sees_an_image_from_the_page_and_from_the_terminal(open_page: Ca
         page.screenshot(path=tmp_path / "image.png")
         shown = page.get_by_role("article").last.locator(".markdown").inner_text().strip()
         printed = meshinfer("chat", MODEL, f"{question} '{file}'", "--api", mesh.url("alpha"))
+        page.get_by_role("link", name="New chat").click()
+        expect(page.get_by_role("article")).to_have_count(0)
+        hand_over(page, "paste", "square.png", picture("square", "blue"))
+        _ask(page, question)
+        wait_for("the request runs", 60, lambda: instances(mesh.url("beta"))[0]["seats"][0]["sessions"])
+        mesh.agents["alpha"].kill()
+        expect(page.get_by_role("button", name="Try again")).to_be_visible(timeout=LONG_MS)
+        expect(page.get_by_role("article").last.locator(".markdown")).to_contain_text("blue", ignore_case=True)
     assert "red" in shown.lower()
     assert "red" in printed.stdout.lower(), printed.stderr
     assert shown == printed.stdout.strip() == reference(source, circle, question, 64)[0].strip() or not IS_EXACT
