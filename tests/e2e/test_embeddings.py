@@ -121,7 +121,7 @@ def test_the_list_names_the_tasks_without_an_agent(mesh: LocalMesh, tmp_path: Pa
 
 @pytest.mark.parametrize("library", ["langchain_openai", "langchain_ollama"])
 def test_langchain_indexes_and_queries_a_folder(mesh: LocalMesh, tmp_path: Path, library: str):
-    module, url = pytest.importorskip(library), mesh.url("beta")
+    module, url = pytest.importorskip(library, reason="needs the extra `clients`"), mesh.url("beta")
     if library == "langchain_ollama":
         embeddings = module.OllamaEmbeddings(model=EMBEDDER, base_url=url)
     else:

@@ -215,13 +215,21 @@ async def test_a_slow_encoder_is_no_hang(autojump_clock: trio.testing.MockClock)
 
 
 @slow
-async def test_a_repair_waits_for_a_long_slice(autojump_clock: trio.testing.MockClock) -> None:
-    async with mesh_of(3, layers=4) as cluster, trio.open_nursery() as nursery:
+@pytest.mark.parametrize(("slice_seconds", "is_kept"), [(40.0, True), (90.0, False)])
+async def test_a_repair_waits_a_minute_for_a_slice_and_then_replaces_the_runner(
+    autojump_clock: trio.testing.MockClock, slice_seconds: float, is_kept: bool
+) -> None:
+    async with mesh_of(3, layers=4) as cluster:
         await ask(cluster, cluster.nodes[0], (1,))
-        cluster.fabric.speed = replace(SPEED, slice_seconds=90.0)
-        nursery.start_soon(ask, cluster, bystander(cluster), exact_image(b"cat", 20, 1), TEXT)
-        await cluster.until(lambda: bool(encoded(cluster)))
-        cluster.kill(node_at(cluster, 1))
+        cluster.fabric.speed = replace(SPEED, slice_seconds=slice_seconds)
+        first = node_at(cluster, 0)
+        (runner,) = cluster.fabric.runners_of(first.node_id)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, cluster, bystander(cluster), exact_image(b"cat", 20, 1), TEXT)
+            await cluster.until(lambda: bool(encoded(cluster)))
+            cluster.kill(node_at(cluster, 1))
+        assert node_at(cluster, 0) is first
+        assert runner.is_alive == is_kept
 
 
 @slow

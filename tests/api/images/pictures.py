@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import base64
 import io
+from pathlib import Path
 from typing import Any
 
 from PIL import Image
 
 RED, BLUE, WHITE = (255, 0, 0), (0, 0, 255), (255, 255, 255)
+HEIC_PORTRAIT = Path(__file__).with_name("portrait.heic")
+"""`flag`, to be turned clockwise as a phone's portrait is. `record_heic.py` writes it."""
 
 
 def flag(width: int = 64, height: int = 32) -> Image.Image:

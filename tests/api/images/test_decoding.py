@@ -17,19 +17,7 @@ from PIL import ExifTags, Image, ImageCms, ImageOps
 from meshinfer.api.images.decoding import decode, file_in
 from meshinfer.base.errors import BadInput
 from meshinfer.wire.images import MAX_IMAGE_PIXELS
-from tests.api.images.pictures import BLUE, RED, WHITE, flag, saved
-
-HEIC = """
-AAAAHGZ0eXBoZWljAAAAAG1pZjFoZWljbWlhZgAAAchtZXRhAAAAAAAAACFoZGxyAAAAAAAAAABwaWN0AAAAAAAAAAAAAAAAAAAAADRpbG9jAAAAAERA
-AAIAAQAAAAAB7AABAAAAAAAAAGoAAgAAAAACVgABAAAAAAAAACQAAAA4aWluZgAAAAAAAgAAABVpbmZlAgAAAAABAABodmMxAAAAABVpbmZlAgAAAQAC
-AABFeGlmAAAAAA5waXRtAAAAAAABAAABB2lwcnAAAADmaXBjbwAAAHZodmNDAQNwAAAAkAAAAAAAHvAA/P34+AAADwNgAAEAGEABDAH//wNwAAADAJAA
-AAMAAAMAHroCQGEAAQAqQgEBA3AAAAMAkAAAAwAAAwAeoCCBBZbq5Ka5uAhoMCAAAAMDIAAAAwAhYgABAAZEAcFzwIkAAAATY29scm5jbHgAAQANAAaA
-AAAAFGlzcGUAAAAAAAAAQAAAAEAAAAAoY2xhcAAAAEAAAAABAAAAIAAAAAEAAAAAAAAAAv///+AAAAACAAAAEHBpeGkAAAAAAwgICAAAAAlpcm90AwAA
-ABlpcG1hAAAAAAAAAAEAAQaBAgMFhIYAAAAaaXJlZgAAAAAAAAAOY2RzYwACAAEAAQAAAJZtZGF0AAAAZigBrxOA+BDhp//8TSj/+nXPD9PMiYn/+tNS
-R/hUO//WicPySkWzrHl9nv8H4h1KpEq3xpK+HfM2sf+d4tvFAhneIy6JZXLEP+zlxMa+qdw77mN6fapRbf83mqG4xuGn3Gx6O58SuAAAAAZFeGlmAABN
-TQAqAAAACAABARIAAwAAAAEABgAAAAAAAA==
-"""
-"""`flag`, to be turned clockwise as a phone's portrait is. pi-heif has no encoder."""
+from tests.api.images.pictures import BLUE, HEIC_PORTRAIT, RED, WHITE, flag, saved
 
 
 def _pixels(file: bytes, **options: Any) -> Image.Image:
@@ -58,8 +46,6 @@ def _noise() -> Image.Image:
 
 @pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP", "GIF", "AVIF", "BMP", "TIFF"])
 def test_every_format_keeps_its_pixels(kind: str):
-    if kind not in Image.SAVE:
-        pytest.skip(f"this Pillow has no {kind}")
     file = saved(_noise(), kind)
     assert _pixels(file).tobytes() == Image.open(io.BytesIO(file)).convert("RGB").tobytes()
 
@@ -81,7 +67,7 @@ def test_exif_orientation_is_applied_once(kind: str):
 
 
 def test_a_heic_portrait_is_upright():
-    picture = _pixels(file_in(HEIC))
+    picture = _pixels(HEIC_PORTRAIT.read_bytes())
     assert (picture.size, _corners(picture)) == ((32, 64), [RED, BLUE])
 
 
@@ -155,7 +141,7 @@ def test_other_files_are_refused(file: bytes):
 
 @pytest.mark.parametrize("kind", ["PNG", "JPEG", "WEBP", "GIF", "HEIC"])
 def test_a_truncated_file_is_refused(kind: str):
-    file = file_in(HEIC) if kind == "HEIC" else saved(_noise(), kind)
+    file = HEIC_PORTRAIT.read_bytes() if kind == "HEIC" else saved(_noise(), kind)
     with pytest.raises(BadInput, match=r"is damaged|not an image"):
         decode(file[: len(file) * 9 // 10])
 

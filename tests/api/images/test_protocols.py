@@ -265,9 +265,9 @@ async def test_results_get_a_note_if_no_node_can_run_the_encoder(tmp_path: Path,
 async def test_unusable_and_surplus_images_of_results_become_notes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(reader, "MAX_IMAGES", 4)
     damaged = {"type": "image", "source": {"type": "base64", "data": "aGk="}}
-    remote = {"type": "image", "source": {"type": "url", "url": "http://127.0.0.1/cat.png"}}
-    result = {"type": "tool_result", "tool_use_id": "a", "content": [_block(1), damaged, _block(2), remote]}
     async with seeing(tmp_path) as server:
+        remote = {"type": "image", "source": {"type": "url", "url": f"{server.url}/cat.png"}}
+        result = {"type": "tool_result", "tool_use_id": "a", "content": [_block(1), damaged, _block(2), remote]}
         await _post(server, "/v1/messages", messages=[_user(result, _block(3))])
         prompt = _prompt(server)
         assert prompt.count("[an image, which you cannot read]") == 3
@@ -283,12 +283,12 @@ async def test_errors_name_the_image(tmp_path: Path, monkeypatch: pytest.MonkeyP
         ([{"url": 5}], "'messages.0.content.0.image_url' is an object; expected an image as base64"),
         ([{"file_id": "f"}], "nodes store no files"),
         (["file:///cat.png"], "is a file URL"),
-        (["http://127.0.0.1/cat.png"], "`meshinfer up --fetch-image-urls`"),
         (["a" * 5000], "expected at most 2.9 KiB"),
         ([data_url()] * 20, "the decoded images have more than"),
         ([data_url()] * (MAX_IMAGES + 1), f"expected at most {MAX_IMAGES}"),
     ]
     async with seeing(tmp_path) as server:
+        cases.append(([f"{server.url}/cat.png"], "`meshinfer up --fetch-image-urls`"))
         for urls, message in cases:
             parts = [{"type": "image_url", "image_url": url} for url in urls]
             error = (await _post(server, CHAT, 400, messages=[_user(*parts)]))["error"]

@@ -14,16 +14,9 @@ from playwright.sync_api import Page, expect
 
 from meshinfer_testing.backend import Script
 from tests.api.embeddings.backend import EmbeddingBackend
+from tests.api.images.pictures import HEIC_PORTRAIT
 from tests.api.web.conftest import SCREENS
 
-HEIC = base64.b64decode(
-    "AAAAHGZ0eXBoZWljAAAAAG1pZjFoZWljbWlhZgAAAVZtZXRhAAAAAAAAACFoZGxyAAAAAAAAAABwaWN0AAAAAAAAAAAAAAAAAAAAACJpbG9jAAAA"
-    "AERAAAEAAQAAAAABegABAAAAAAAAABkAAAAjaWluZgAAAAAAAQAAABVpbmZlAgAAAAABAABodmMxAAAAAA5waXRtAAAAAAABAAAA1mlwcnAAAAC3"
-    "aXBjbwAAAHhodmNDAQNwAAAAkAAAAAAAHvAA/P34+AAADwNgAAEAGEABDAH//wNwAAADAJAAAAMAAAMAHroCQGEAAQArQgEBA3AAAAMAkAAAAwAA"
-    "AwAeoCCBBZbqSSmubgIaDAgAAAMAyAAAAwAIQGIAAQAHRAHBcrAiQAAAABNjb2xybmNseAABAA0ABoAAAAAUaXNwZQAAAAAAAABAAAAAQAAAABBw"
-    "aXhpAAAAAAMICAgAAAAXaXBtYQAAAAAAAAABAAEEgQIDBAAAACFtZGF0AAAAFSgBrwtg+sbB1//6Djv44xB4r3tO3A=="
-)
-"""A red square of 64 pixels."""
 STORED_IMAGES = """() => new Promise((resolve) => {
     indexedDB.open("meshinfer").onsuccess = ({ target: { result } }) => {
         result.transaction("images").objectStore("images").count().onsuccess = ({ target }) => resolve(target.result);
@@ -93,11 +86,13 @@ def test_images_survive_a_reload_an_edit_and_a_retry(node: Any, open_page: Calla
         assert (_sizes(node), page.evaluate(STORED_IMAGES)) == ([(100, 100)], 1)
 
 
-def test_a_pasted_image_is_shown_and_sent(node: Any, open_page: Callable[..., Any]):
+def test_a_pasted_image_is_shown_and_sent_and_its_name_stays_text(node: Any, open_page: Callable[..., Any]):
+    name = '"><b>one.png'
     with open_page(node) as page:
-        hand_over(page, "paste", "one.png", _file())
+        hand_over(page, "paste", name, _file())
         _answered(page, node, "red", page.get_by_role("button", name="Send").click)
-        expect(page.get_by_role("img", name="one.png")).to_be_visible()
+        expect(page.get_by_role("img", name=name)).to_be_visible()
+        expect(page.get_by_role("heading", name=name)).to_have_count(1)
         assert _sizes(node) == [(300, 200)]
 
 
@@ -131,14 +126,15 @@ def test_photos_arrive_upright_and_scaled_and_heic_without_a_preview(node: Any, 
     exif = Image.Exif()
     exif[0x0112] = 6  # rotated by 90°
     with open_page(node) as page:
-        files = {"broken.png": _file()[:20], "large.jpg": _file(4096, 2048, "JPEG", exif=exif), "phone.heic": HEIC}
+        files = {"broken.png": _file()[:20], "large.jpg": _file(4096, 2048, "JPEG", exif=exif)}
+        files["phone.heic"] = HEIC_PORTRAIT.read_bytes()
         page.locator("input[type=file]").set_input_files(
             [{"name": name, "mimeType": "", "buffer": content} for name, content in files.items()]
         )
         expect(page.get_by_role("alert")).to_contain_text("broken.png is damaged.")
         expect(page.get_by_text("no preview")).to_be_visible()
         _answered(page, node, "two", page.get_by_role("button", name="Send").click)
-        assert _sizes(node) == [(1448, 2896), (64, 64)]
+        assert _sizes(node) == [(1448, 2896), (32, 64)]
 
 
 @pytest.mark.slow

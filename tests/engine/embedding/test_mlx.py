@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
-from meshinfer.base.errors import BadInput, CorruptModel, PeerLost, UnknownModel
+from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import Embedder
 from meshinfer.engine.mlx.embedding import encoder
@@ -145,7 +145,7 @@ def real(name: str, tmp_path: Path, texts: list[Any]) -> tuple[Any, Any]:
     """The model's results in one batch, and alone."""
     try:
         directory, _ = stored(name, tmp_path, name)
-    except (PeerLost, UnknownModel) as error:
+    except PeerLost as error:
         pytest.skip(str(error))
     embedder, tokenizer = load_embedder(directory, name, CPU), Tokenizer.from_file(str(directory / "tokenizer.json"))
     tokenizer.no_padding()
