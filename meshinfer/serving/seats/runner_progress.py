@@ -74,8 +74,8 @@ STUCK_BLOCK_SECONDS = 10.0
 """While a runner restores a KV cache from disk, each block may take this long, plus the time to copy the whole cache. A disk that
 has spun down needs about 5 s, and a snapshot has up to some hundred MB."""
 STUCK_ENCODER_SECONDS = 600.0
-"""Limit for one slice of a vision encoder, as long as an origin waits for progress. The first may load the encoder, and llama.cpp
-encodes a whole image in one call: minutes for a large one on a CPU."""
+"""Limit for one slice of a vision encoder, as long as an origin waits for progress. The first may load the encoder, and one layer
+of a large image is slow on a CPU."""
 STUCK_BEATS = 5
 """Number of heartbeats that must report the step as too long; late ones do not count. A runner that was stopped in the
 middle of a step finishes it within these 1.25 s. With the lower bound above, a hang is detected after 1.75 to 2 s,
