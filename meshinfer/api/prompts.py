@@ -110,7 +110,7 @@ def _with_image_parts(messages: Messages, images: LaidOutImages) -> Messages:
 def _with_images(
     marked: Sequence[int], images: LaidOutImages, model: TextSide
 ) -> tuple[tuple[int, ...], tuple[PromptImage, ...]]:
-    """The tokens of a prompt with those of its images in place of their marks."""
+    """Replace each image mark in a prompt by that image's tokens."""
     token_ids: list[int] = []
     placed: list[PromptImage] = []
     follows_image = False

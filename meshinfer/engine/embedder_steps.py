@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 _MOST_PADDING = 0.1
-"""Of a padded step's tokens. More gives fewer and larger steps, which compute more in vain."""
+"""The largest share of padding in a step. A higher value gives fewer, larger steps, and wastes more compute."""
 _FREE_PADDING_TOKENS = 16
 """Cheaper than another step."""
 

@@ -165,7 +165,7 @@ class EmbedderLoop:
             vectors = self._embed([each for part in parts for each in part.inputs])
         except OutOfMemory:
             raise
-        except Exception as error:
+        except Exception as error:  # one bad input must not end the runner, and with it every other request
             if len(parts) > 1:  # find out whose input it was
                 for part in parts:
                     self._step([part])

@@ -53,7 +53,7 @@ from meshinfer.serving.model_files.pulls import Pull
 
 _MAX_NAME_CHARACTERS = 256
 _searching = trio.CapacityLimiter(1)
-"""One search of other programs' stores at a time. Those of a burst of requests would starve the event loop."""
+"""One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
 _ANNOUNCE_SECONDS = 10.0
 """How long to wait until this node announces a model that it has stored. It polls every 2 s."""
 

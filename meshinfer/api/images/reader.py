@@ -49,7 +49,7 @@ class ImageReader:
         """Most recently used last."""
 
     async def read(self, sources: Sequence[ImageSource]) -> list[Image | None]:
-        """One image for each source. None for those of tool results that cannot be used, or are too old for the limits.
+        """One image for each source. A tool result's image is None if it is unusable, or newer images fill the limits.
 
         Raises:
             BadParameter: another one cannot be used, or they exceed a limit. The error names the image.

@@ -106,7 +106,7 @@ def _vision_card(header: GgufHeader, projector: Projector) -> VisionCard:
         4 * hidden + inner * (1 + any("ffn_gate" in each.name for each in tensors))
     )  # with flash attention
     mask = 6 * most_patches**2 if projector.number("n_wa_pattern") or projector.number("window_size") else 0
-    # The stage keeps the features of two images. Those of the latest pass are also in mtmd's buffers.
+    # The stage keeps the features of two images. mtmd's buffers hold a copy of the latest pass.
     features = 4 * cuts.input_width(header) * most_tokens * (2 * most_passes + 2)
     fixed = _PIXEL_BYTES * MAX_IMAGE_PIXELS + _VOCABULARY_BYTES * cuts.vocabulary_size(header)
     return VisionCard(

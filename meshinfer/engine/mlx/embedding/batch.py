@@ -3,8 +3,8 @@
     inputs    a a a a | b b b b | c c c | d d
     groups    2 × 4             | 1 × 3 | 1 × 2
 
-Linear layers see all rows at once. Attention sees one group at a time, as [inputs, length]. A padded batch is one group: a GPU
-computes some rows in vain sooner than it starts more kernels.
+Linear layers see all rows at once. Attention sees one group at a time, as [inputs, length]. A padded batch is one group: on a
+GPU, padding costs less than further kernel launches.
 """
 
 from __future__ import annotations
