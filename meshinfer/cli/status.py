@@ -267,6 +267,8 @@ def pauses(failovers: list[Any], nodes: dict[str, Any]) -> Iterator[str]:
         if each["pause_seconds"] is not None:  # otherwise `lost_with` says why
             backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
             pause = f"{each['model_id']} pauses for about {format_wait(each['pause_seconds'])}"
+            pause += f" and evicts {', '.join(each['evicts'])}" if each.get("evicts") else ""
+            pause += ", with a smaller KV cache afterwards" if each.get("shrinks_cache") else ""
             yield f"without {name_of(each['node_id'], nodes)}, {pause}: {'; '.join(backups)}"
 
 

@@ -7,8 +7,9 @@ The repair is the one that `planning.repair` would choose now. Its seats work in
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import astuple, replace
+from functools import reduce
 from math import fsum
 
 from meshinfer.base.ids import InstanceId, NodeId
@@ -24,6 +25,7 @@ from meshinfer.planning.replicas import backup_node, backup_report, uses_blocks
 from meshinfer.planning.restore import prefill_seconds, transfer_seconds
 from meshinfer.planning.stored_layers import stores_seat
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat
 
@@ -47,18 +49,49 @@ def failovers(
     old, instance_id = placed.placement, placed.instance_id or InstanceId("")
     if old.embedder or not topology.by_id.keys() >= set(old.node_ids):
         return
-    backups = [_seat_backup(placed, index, topology) for index in range(len(old.seats))]
     fatal = {loss.node_id for loss in losses if any(each.instance_id == instance_id for each in loss.instances)}
-    tokens = _context_tokens(old, topology)
     for node_id in old.node_ids:
-        own = tuple(each for each, seat in zip(backups, old.seats, strict=True) if seat.node_id == node_id)
-        failover = Failover(instance_id, old.model_id, node_id, own, tokens)
         if node_id in fatal:
-            yield failover
-            continue
-        left = _without(placed, node_id, topology, prefill_chunk_tokens)
-        new = _repair(placed, left, own, prefill_chunk_tokens)
-        yield _predicted(failover, placed, new, topology, left) if new else failover
+            yield _unrepaired(placed, topology, [node_id])
+        else:
+            yield failover_without(placed, topology, [node_id], prefill_chunk_tokens)
+
+
+def failover_without(placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> Failover:
+    """The failover after the loss of these nodes together. `topology` still has them."""
+    failover, evictable = _unrepaired(placed, topology, lost), dict(placed.evictable)
+
+    def repair(evicted: Iterable[InstanceId], *, is_last_resort: bool) -> tuple[Placement, Topology] | None:
+        left = _without(placed, lost, evicted, topology, chunk_tokens)
+        if is_last_resort:
+            found = plan(left, placed.card, *placed.last_resort, may_fetch=True, prefill_chunk_tokens=chunk_tokens)
+            return (found.plans[0].placement, left) if found.plans else None
+        new = _repair(placed, left, failover.seats, chunk_tokens)
+        return (new, left) if new else None
+
+    for is_last_resort in (False, True):
+        evicted = set[InstanceId]()
+        found = repair(evicted, is_last_resort=is_last_resort)
+        if found is None and evictable and (found := repair(evictable, is_last_resort=is_last_resort)):
+            evicted = set(evictable)
+            for spared in evictable:
+                if sparing := repair(evicted - {spared}, is_last_resort=is_last_resort):
+                    found, evicted = sparing, evicted - {spared}
+        if found:
+            new, left = found
+            return replace(
+                _predicted(failover, placed, new, topology, left),
+                evicts=tuple(sorted({evictable[each] for each in evicted})),
+                shrinks_cache=is_last_resort,
+                keeps_seats=all(seat in new.seats for seat in placed.placement.seats if seat.node_id in left.by_id),
+            )
+    return failover
+
+
+def _unrepaired(placed: PlacedModel, topology: Topology, lost: Collection[NodeId]) -> Failover:
+    old = placed.placement
+    backups = (_seat_backup(placed, index, topology) for index, seat in enumerate(old.seats) if seat.node_id in lost)
+    return Failover(placed.instance_id or "", old.model_id, min(lost), tuple(backups), _context_tokens(old, topology))
 
 
 def _seat_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBackup:
@@ -86,12 +119,15 @@ def _context_tokens(placement: Placement, topology: Topology) -> int:
     return max((0, *running, *stored))
 
 
-def _without(placed: PlacedModel, lost: NodeId, topology: Topology, chunk_tokens: int) -> Topology:
+def _without(
+    placed: PlacedModel, lost: Collection[NodeId], evicted: Iterable[InstanceId], topology: Topology, chunk_tokens: int
+) -> Topology:
     """What a repair would see. The nodes of a machine's further GPUs are lost with their main node."""
+    freed = [placed.instance_id or "", *evicted]
     cards = (
-        card.with_freed(placed.instance_id or "")
+        reduce(NodeCard.with_freed, freed, card)
         for card in topology.nodes
-        if lost not in {card.node_id, card.main_node_id} and not card.takes_nothing
+        if {card.node_id, card.main_node_id}.isdisjoint(lost) and not card.takes_nothing
     )
     return with_warm_seats(placed.placement, (), Topology.of(cards, topology.links), placed.card, chunk_tokens)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import reduce
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import format_bytes
@@ -14,9 +15,10 @@ from meshinfer.planning.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
 from meshinfer.planning.planner import plan
-from meshinfer.planning.pool_sizes import fits_in_order
+from meshinfer.planning.pool_sizes import CONTEXT_STEP, fits_in_order
 from meshinfer.planning.stored_layers import has_some, missing_layers, missing_ranges, stores
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 
@@ -29,6 +31,17 @@ class PlacedModel:
     placement: Placement
     instance_id: InstanceId | None = None
     """None: a plan, which takes no memory yet."""
+    evictable: tuple[tuple[InstanceId, ModelId], ...] = ()
+    """Instances of other models that would make way for it."""
+
+    @property
+    def last_resort(self) -> tuple[Workload, Constraints]:
+        """The least with which a request has it placed: one short session, in 8 bits unless a user chose the format."""
+        old = self.placement
+        context_tokens = old.context_tokens if old.embedder else min(old.context_tokens, CONTEXT_STEP)
+        disk_experts = "now" if old.allows_disk_experts else ""
+        constraints = Constraints(kv_cache=old.kv_cache or "auto", engine=old.forced_engine, disk_experts=disk_experts)
+        return Workload(context_tokens, 1, objective="fit"), constraints
 
 
 def losses(
@@ -93,9 +106,10 @@ def _lost(
     """Why an instance could not be placed again without a node; None if it could."""
     card, placement = placed.card, placed.placement
     instance_id = placed.instance_id or ""
+    freed = [instance_id, *(other for other, _ in placed.evictable)]
     left = Topology.of(
         (
-            node.with_freed(placed.instance_id) if placed.instance_id else node
+            reduce(NodeCard.with_freed, freed, node)
             for node in topology.nodes
             if node.node_id != without and not node.takes_nothing
         ),
@@ -105,15 +119,10 @@ def _lost(
     if card.model_id in only_there:
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has all its files")
     nodes = sorted(left.nodes, key=lambda node: (-node.memory_free_bytes, node.node_id))
-    # One session: a request reserves fewer of them when memory is short.
-    disk_experts = "now" if placement.allows_disk_experts else ""
-    constraints = Constraints(
-        kv_cache=placement.kv_cache or "auto", engine=placement.forced_engine, disk_experts=disk_experts
-    )
+    workload, constraints = placed.last_resort
     terms = nodes, chunk, placement.kv_format, constraints
-    if not card.embedder and fits_in_order(card, placement.context_tokens, 1, *terms):
+    if not card.embedder and fits_in_order(card, workload.context_tokens, 1, *terms):
         return None
-    workload = Workload(placement.context_tokens, 1, objective="fit")
     preview = plan(
         as_if_everywhere(left, card), card, workload, constraints, may_fetch=True, prefill_chunk_tokens=chunk
     )

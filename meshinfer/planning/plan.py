@@ -136,7 +136,7 @@ class LostInstance:
     need_bytes: Annotated[int, at_least(0)]
     """Memory that it needs on the other nodes. 0: that does not matter, since its files or its engine would be lost."""
     free_bytes: Annotated[int, at_least(0)]
-    """Memory that the other nodes have free, that of this instance included."""
+    """Memory that the other nodes have free, that of this instance and of evictable ones included."""
     explanation: Annotated[str, sized(0, 512)]
 
 
@@ -205,6 +205,12 @@ class Failover:
     recomputed_tokens: int = 0
     taken_by: tuple[NodeId, ...] = ()
     """The nodes that would get its layers."""
+    evicts: tuple[ModelId, ...] = ()
+    """Models whose memory the repair needs. It waits until they are idle."""
+    shrinks_cache: bool = False
+    """The model only fits with a smaller KV cache than one context has now: fewer tokens, or 8 bits."""
+    keeps_seats: bool = False
+    """The other nodes keep their layers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,3 +123,24 @@ def test_new_cuts_have_a_pause_too() -> None:
 
 def test_there_is_no_pause_if_the_model_would_not_fit() -> None:
     assert loss_of_b().pause_seconds is None
+
+
+def test_a_repair_may_evict_models_and_names_only_those_in_its_way() -> None:
+    def holding(name: str, layers: int, instance_id: str) -> NodeCard:
+        seat = SeatReport(InstanceId(instance_id), 1, "p", 0, "ready", promised_bytes=layers * GIB)
+        return replace(node(name, layers), seats=(seat,), memory_promised_bytes=layers * GIB)
+
+    topology = mesh(node("a", 4), node("b", 4), node("c", 4), holding("d", 4, "large"), holding("e", 1, "small"))
+    beside_pinned = PlacedModel(CARD, OLD, INSTANCE)
+    assert len(losses(topology, (beside_pinned,))) == 3
+    placed = replace(beside_pinned, evictable=(("large", "owner/large"), ("small", "owner/small")))
+    assert losses(topology, (placed,)) == ()
+    found = {(each.evicts, each.taken_by, each.keeps_seats) for each in failovers(placed, topology)}
+    assert found == {(("owner/large",), (D,), True)}
+
+
+def test_a_model_that_fits_with_a_smaller_cache_is_not_lost() -> None:
+    card = model_card((GIB,) * 12, kv_elements_per_token=2**16)
+    placed, topology = PlacedModel(card, OLD, INSTANCE), mesh(node("a", 6), node("b", 6), node("c", 6))
+    assert losses(topology, (placed,)) == ()
+    assert [(each.shrinks_cache, each.keeps_seats) for each in failovers(placed, topology)] == [(True, False)] * 3

@@ -1,16 +1,17 @@
 // How long the loss of each node would pause the models, and what the mesh would lose: good to know before a lid is closed.
 // Also the layers that it has lost already.
 
-import { count, layerRanges, seconds, shortModel } from "./format.js";
+import { count, layerRanges, listed, seconds, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
 import { usePolled } from "./polling.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
 
-function pause({ node_id: node, model_id: model, pause_seconds: expected, seats }) {
+function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts, shrinks_cache: shrinks }) {
   const backups = [...new Set(seats.map(backup))].join("; ");
-  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected))}: ${backups}.`;
+  const costs = `${evicts.length ? ` and evicts ${listed(evicts.map(shortModel))}` : ""}${shrinks ? ", with a smaller KV cache afterwards" : ""}`;
+  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected))}${costs}: ${backups}.`;
 }
 
 function backup({ backup_node_id: node, has_replica: hasReplica, behind_tokens: behind, standby }) {

@@ -6,13 +6,25 @@ from contextlib import suppress
 from functools import partial
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.planning.failovers import failovers
 from meshinfer.planning.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, NodeLoss, Preview
 from meshinfer.serving.placement.next_placements import with_memory_of
 from meshinfer.serving.this_node import ThisNode
+from meshinfer.topology.placement import Placement
+
+
+def placed_model(
+    this_node: ThisNode, card: ModelCard, placement: Placement, instance_id: InstanceId | None = None
+) -> PlacedModel:
+    """An instance or a plan, with the instances that a request for it may evict."""
+    kept = this_node.pinned() | {placement.model_id}
+    others = (each for each in this_node.instances() if each.placement.model_id not in kept)
+    return PlacedModel(
+        card, placement, instance_id, tuple((each.instance_id, each.placement.model_id) for each in others)
+    )
 
 
 async def losses_now(this_node: ThisNode) -> MeshLosses:
@@ -24,7 +36,7 @@ async def losses_now(this_node: ThisNode) -> MeshLosses:
         with suppress(MeshinferError):  # its nodes do not answer
             cards[model_id] = (await this_node.model_cards.get(model_id)).card
     placed = tuple(
-        PlacedModel(cards[instance.placement.model_id], instance.placement, instance.instance_id)
+        placed_model(this_node, cards[instance.placement.model_id], instance.placement, instance.instance_id)
         for instance in instances
         if instance.placement.model_id in cards
     )
@@ -51,6 +63,6 @@ async def losses_after(this_node: ThisNode, preview: Preview) -> tuple[NodeLoss,
         topology = with_memory_of(topology, instance.instance_id)
     chunk = this_node.settings.prefill_chunk_tokens
     found = await this_node.in_thread(
-        partial(losses, topology, (PlacedModel(card, placement),), prefill_chunk_tokens=chunk)
+        partial(losses, topology, (placed_model(this_node, card, placement),), prefill_chunk_tokens=chunk)
     )
     return tuple(loss for loss in found if loss.instances)
