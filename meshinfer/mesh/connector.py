@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
@@ -87,6 +88,12 @@ class Connector:
             await self._dial(dial)
         while self.plan.is_busy(node):
             await watch.changed()
+
+    async def seek(self, node: NodeId) -> None:
+        """Dial the best address of `node`, beside any other attempt. A failure does not postpone the planned ones."""
+        for address in self.plan.addresses({node})[:1]:
+            with suppress(MeshinferError):
+                await self._transport.dial(address, node, DIAL_TIMEOUT_SECONDS)
 
     def try_once(self, address: str) -> None:
         """Dial `address` once, whichever node answers. The outcome arrives as a transport event."""

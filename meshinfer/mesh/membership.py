@@ -225,6 +225,8 @@ class _Member:
     """Evidence that it lives, in words."""
     relays_silent: bool = False
     """Some of the relays did not answer."""
+    hung_up: bool = False
+    """It last became suspect because its connection closed, and not by silence."""
 
     @property
     def link_is_silent(self) -> bool:
@@ -283,6 +285,11 @@ class Membership:
             for node, m in self._members.items()
             if m.state == "distant" or (m.state == "suspect" and m.others == "reach")
         )
+
+    def hung_up(self) -> frozenset[NodeId]:
+        """Neighbours that have left, or were lost because their connection closed: their agent has probably ended."""
+        members = self._members.items()
+        return frozenset(node for node, m in members if m.state == "left" or (m.hung_up and m.state != "alive"))
 
     def reached(self) -> frozenset[NodeId]:
         """Neighbours whose links a plan may use: alive or suspect ones, without those whose link is in doubt."""
@@ -525,7 +532,7 @@ class Membership:
             member.state, member.since, member.cause = after, now, cause
         effects: list[Effect] = [StateChanged(node, before, after, cause)]
         if after == "suspect":
-            member.suspected_incarnation = member.incarnation
+            member.suspected_incarnation, member.hung_up = member.incarnation, trigger == "disconnected"
             member.others, member.reached_by, member.relays_silent, member.redial_failed = "unknown", "", False, False
             effects.append(AskOthers(node))
         elif after == "alive":

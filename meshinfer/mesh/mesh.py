@@ -227,6 +227,14 @@ class Mesh:
         """Members that others reach and this node does not."""
         return self._membership.out_of_reach()
 
+    def hung_up(self) -> frozenset[NodeId]:
+        """Members whose agent has probably ended, unlike those that sleep or have lost their network."""
+        return self._membership.hung_up()
+
+    async def seek(self, node: NodeId) -> None:
+        """Dial a lost node once at its likeliest address, without regard to the back-off."""
+        await self._connector.seek(node)
+
     def is_resuming(self) -> bool:
         """True while this node is resuming: others may have declared it dead, and it may not know yet what they did."""
         return self._driver.is_resuming()
