@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any
 
 DATA = Path(__file__).parents[1] / "tests" / "releases" / "data"
+ONLY_ON_WINDOWS = b'\nassert sys.platform == "win32"'
+"""Modules with this line are left out, because they cannot be imported here."""
 
 
 def main() -> None:
@@ -31,7 +33,7 @@ def main() -> None:
     members: list[str] = []
     for file in sorted(given.checkout.glob("meshinfer*/**/*.py")):
         parts = [part for part in file.relative_to(given.checkout).with_suffix("").parts if part != "__init__"]
-        if any(part.startswith("_") for part in parts):
+        if any(part.startswith("_") for part in parts) or ONLY_ON_WINDOWS in file.read_bytes():
             continue
         module = importlib.import_module(".".join(parts))
         defined = sorted(_defined(ast.parse(file.read_bytes()).body))
