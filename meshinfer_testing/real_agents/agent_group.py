@@ -97,7 +97,7 @@ class AgentGroup(Generic[M]):
         options = self.machines.options(name)
         if "--no-discovery" in options:
             options += tuple(f"--peer={agent.started['addresses'][0]}" for agent in self.live().values())
-        self.agents[name] = agent_process.start(
+        agent = agent_process.start(
             home,
             *("--name", name, "--memory", str(self.memory_bytes), "--verbose", "--trust-lan", *reserve),
             *options,
@@ -105,6 +105,8 @@ class AgentGroup(Generic[M]):
             environment=self._environment,
             log_file=self.machines.directory / f"{name}.log",
         )
+        agent.started["api_url"] = self.machines.api_url(name, agent.url)
+        self.agents[name] = agent
         self.killed.discard(name)
         self.left.discard(name)
         return self.agents[name]

@@ -2,6 +2,7 @@
 
     OneMachine          no isolation: all agents use loopback
     CabledMachines      a network namespace and a virtual cable per agent; links can be disconnected, slowed down or cut
+    WifiLaptops         a network namespace per agent on an emulated Wi-Fi, with delay, loss and firewalls (`wifi`)
     SkewedClocks        monotonic clocks that differ by hours, and wall clocks that can be set
     SmallDisks          a home of 4 MiB per agent, which can be filled
     WindowsMachines     some agents run on a Windows of their own, under Wine
@@ -72,6 +73,11 @@ class OneMachine:
         """Options of `meshinfer up` for this agent."""
         del name
         return ("--loopback",)
+
+    def api_url(self, name: str, own_url: str) -> str:
+        """Where this process reaches the API that the agent serves at `own_url`."""
+        del name
+        return own_url
 
     def _furnish(self, name: str) -> None:
         """Prepare a new home. Called once per agent."""
