@@ -19,8 +19,8 @@ import shutil
 import subprocess
 import sys
 import uuid
-from collections.abc import Collection
-from contextlib import ExitStack, suppress
+from collections.abc import Collection, Generator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -264,3 +264,16 @@ def needs_root(*tools: str) -> str:
 
 def _run(*command: str) -> None:
     subprocess.run(command, check=True, capture_output=True)
+
+
+@contextmanager
+def busy_cores() -> Generator[None]:
+    """Run a busy loop for each core. Each has a session of its own, as another program has, and ends with this process."""
+    loop = (
+        "import os, threading\nthreading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start()\nwhile True: pass"
+    )
+    with ExitStack() as stack:
+        for _ in range(os.cpu_count() or 1):
+            command = [sys.executable, "-c", loop]
+            stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True))
+        yield

@@ -3,6 +3,7 @@
     python -m scripts.bench.failover short [--rounds 3]
     python -m scripts.bench.failover long [--rounds 3] [--words 3000]
     python -m scripts.bench.failover cost [--rounds 3]
+    python -m scripts.bench.failover busy [--rounds 3] [--words 3500] [--agents 3]
 
     short   SmolLM2-135M on three of five agents, with three clients and prompts of one sentence. The faults are scenarios of
             `./scripts/chaos`, with all its checks; they hit the middle stage.
@@ -10,6 +11,8 @@
             stage is killed: with the prefix cache on disk off, with a replica, and with a replica and a standby.
     cost    The same model on one of two agents, with one thread, so that a core is free. The other agent holds the replica.
             Requests that are stored alternate with requests that forbid it.
+    busy    SmolLM2-135M on two agents, with a busy loop for each core and a new long prompt in each round. The node of the last
+            stage is killed. A third agent takes over or, with `--agents 2`, the first one.
 
 All agents share this machine's cores and its model files, so no layers are transferred.
 """
@@ -38,7 +41,7 @@ from meshinfer_testing.chaos import scenarios
 from meshinfer_testing.real_agents import agent_group as agents
 from meshinfer_testing.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
 from meshinfer_testing.real_agents.chaos_agents import AgentChaos
-from meshinfer_testing.real_agents.machines import OneMachine
+from meshinfer_testing.real_agents.machines import OneMachine, busy_cores
 from scripts.bench import assets
 from scripts.bench.prefix_cache import WORDS
 from scripts.bench.tables import header, note, row, spread
@@ -85,14 +88,17 @@ class Response:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("prompt", choices=("short", "long", "cost"))
+    parser.add_argument("prompt", choices=("short", "long", "cost", "busy"))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--words", type=int, default=3000, help="of the long prompt; each is one token")
+    parser.add_argument("--words", type=int, help="of the long prompt; each is one token")
+    parser.add_argument("--agents", type=int, choices=(2, 3), default=3, help="for `busy`")
     given = parser.parse_args()
     if given.prompt == "short":
         short_prompt(given.rounds)
     elif given.prompt == "long":
-        long_prompt(given.rounds, given.words)
+        long_prompt(given.rounds, given.words or 3000)
+    elif given.prompt == "busy":
+        busy_machine(given.rounds, given.words or 3500, given.agents)
     else:
         cost_of_storing(given.rounds)
 
@@ -121,6 +127,7 @@ def short_prompt(rounds: int) -> None:
 
 
 def long_prompt(rounds: int, words: int) -> None:
+    assets.large()
     # Rounds share their beginning, which saves its prefill. Their last block differs, so no round has another's unfinished one.
     beginning = random_prompt(words - BLOCK_TOKENS, seed=0)
     prompts = [beginning + random_prompt(BLOCK_TOKENS, seed) for seed in range(1, rounds + 1)]
@@ -138,24 +145,51 @@ def long_prompt(rounds: int, words: int) -> None:
                 group.place(group.node_ids()[:3], ModelId(assets.LARGE))
                 origin, victim = (group.name_of(node) for node in stages(group)[:2])
                 wait_for_backup(group, options)
-                fault = partial(kill_middle, group, stages(group))
+                fault = partial(kill_second, group, stages(group))
                 runs.append(stream(group.agents[origin], prompt, OUTPUT_TOKENS, fault))
                 assert group.agents[victim].node_id not in stages(group), "the response ended before the fault"
-                runners = [runner for agent in group.live().values() for runner in get(agent, "/state")["runners"]]
-                recomputed.append(max(runner["recomputed_tokens"] for runner in runners))
+                recomputed.append(recomputed_tokens(group))
                 note(f"{setup}: pause {runs[-1].pause:.2f} s, first token {runs[-1].times[0]:.1f} s")
         texts.add(runs[0].text)
         row(setup, spread(run.pause for run in runs), spread(recomputed, 0), f"{runs[0].times[0]:.1f}")
     note(f"The first rounds gave {len(texts)} different texts.")
 
 
-def kill_middle(group: AgentGroup[Machines], nodes: Sequence[NodeId]) -> None:
+def busy_machine(rounds: int, words: int, count: int) -> None:
+    prompts = [random_prompt(words, seed) for seed in range(rounds)]
+    agents.CONTEXT_TOKENS, agents.CONCURRENCY = words + FREE_TOKENS, 1
+    runs: list[Response] = []
+    recomputed: list[int] = []
+    with agent_group(partial(Machines, options=()), assets.STORE, count, 2 * GIB) as group:
+        for prompt in prompts:
+            group.restart()
+            group.wait_settled()
+            group.place(nodes := group.node_ids()[:2])
+            wait_for_backup(group, ())
+            fault = partial(kill_second, group, nodes)
+            with busy_cores():
+                runs.append(stream(group.agents["n0"], prompt, OUTPUT_TOKENS, fault, model=assets.SMALL))
+            assert nodes[1] not in stages(group), "the response ended before the fault"
+            recomputed.append(recomputed_tokens(group))
+            note(f"pause {runs[-1].pause:.2f} s, first token {runs[-1].times[0]:.1f} s")
+    title = f"SmolLM2-135M, prompt of {words:,} words, busy cores"
+    header(title, "pause, s", "first token, s", "pause / first token", "tokens computed again")
+    times = spread((run.pause for run in runs), 2), spread(run.times[0] for run in runs)
+    row(f"{count} nodes", *times, spread((run.pause / run.times[0] for run in runs), 2), spread(recomputed, 0))
+
+
+def recomputed_tokens(group: AgentGroup[Machines]) -> int:
+    runners = (runner for agent in group.live().values() for runner in get(agent, "/state")["runners"])
+    return max(runner["recomputed_tokens"] for runner in runners)
+
+
+def kill_second(group: AgentGroup[Machines], nodes: Sequence[NodeId]) -> None:
     assert stages(group) == nodes, "a failover happened before the fault; is the machine idle?"
     group.kill(group.name_of(nodes[1]))
 
 
 def wait_for_backup(group: AgentGroup[Machines], options: Sequence[str]) -> None:
-    """Wait until the node without a seat has a standby for the middle stage or, if standbys are off, a spare runner."""
+    """Wait until the backup has a standby for the second stage or, if standbys are off, a spare runner."""
     agent, middle = next(iter(group.live().values())), stages(group)[1]
 
     def has_standby() -> bool:
@@ -170,6 +204,7 @@ def wait_for_backup(group: AgentGroup[Machines], options: Sequence[str]) -> None
 
 
 def cost_of_storing(rounds: int) -> None:
+    assets.large()
     agents.CONTEXT_TOKENS, agents.CONCURRENCY = 2 * COST_TOKENS + OUTPUT_TOKENS, 1
     os.environ["MESHINFER_THREADS"] = "1"
     runs: dict[bool, list[Response]] = {False: [], True: []}
@@ -194,7 +229,7 @@ def cost_of_storing(rounds: int) -> None:
 
 
 def random_prompt(words: int, seed: int) -> list[int]:
-    tokenizer = Tokenizer.from_file(str(assets.large() / "tokenizer.json"))
+    tokenizer = Tokenizer.from_file(str(assets.pulled() / "tokenizer.json"))
     return tokenizer.encode(" ".join(random.Random(seed).choices(WORDS, k=words))).ids
 
 
@@ -211,11 +246,12 @@ def stream(
     fault: Callable[[], None] = lambda: None,
     *,
     stores: bool = True,
+    model: str = assets.LARGE,
 ) -> Response:
     """Stream a completion, and call `fault` at its event `KILL_AT_EVENT`. Measurements of `/bench` would never be stored."""
     # Sampled, because the greedy token of random weights may have no text, and then causes no event.
     sampling = {"temperature": 1, "seed": 0, "ignore_eos": True}
-    body = {"model": assets.LARGE, "prompt": prompt, "max_tokens": tokens, "stream": True, **sampling}
+    body = {"model": model, "prompt": prompt, "max_tokens": tokens, "stream": True, **sampling}
     url, headers = f"{agent.url}/v1/completions", {} if stores else {"Cache-Control": "no-store"}
     result, began = Response(), time.monotonic()
     with HTTP.stream("POST", url, json=body, headers=headers, timeout=PATIENCE_SECONDS) as response:
