@@ -8,9 +8,8 @@ It is on another machine, and has the seat's engine. The first difference in thi
     2. it has no seat of the placement. Such a node counts only if it has room for the seat
     3. it is the backup already, as its card says
     4. it has room for the seat, beside its own
-    5. it computes with the same floats, so it can use the blocks
-    6. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
-    7. it has the files
+    5. it is next to the seat in the pipeline. Without room anywhere, a repair moves the cuts, and the neighbours get the layers
+    6. it has the files
 
 A backup announces itself (`NodeCard.backups`) and then counts as having room. So free memory decides only the first choice, and
 one later change: from a node with a seat to a node without.
@@ -61,11 +60,10 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
             continue
         hops, is_before = distances.get(card.node_id, (0, False))
-        other_floats = own is not None and not _same_floats(engine, own, card)
         # With room, the layers move as they are, and a node with the files is the better one.
         nearness = (not stores, hops) if has_room else (hops, not stores)
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())  # so that one idle node does not get all seats
-        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, other_floats, nearness, is_before, spread)
+        rank = (not card.stores_cache, has_seat, not is_backup, not has_room, nearness, is_before, spread)
         ranked.append((rank, card))
     return min(ranked, key=lambda each: each[0])[1] if ranked else None
 
@@ -98,12 +96,8 @@ def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]
 
 def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
     """See `BackupReport.uses_blocks`. `own` is the seat's node."""
-    return own.stores_cache and backup.stores_cache and _same_floats(placement.engine_of(seat), own, backup)
-
-
-def _same_floats(engine: str, one: NodeCard, other: NodeCard) -> bool:
-    """MLX has other float types on a GPU than on a CPU."""
-    return engine == LLAMA_ENGINE or one.is_cpu == other.is_cpu
+    del placement, seat  # with either engine, blocks pass between a CPU and a GPU
+    return own.stores_cache and backup.stores_cache
 
 
 def _free_bytes(card: NodeCard, engine: str) -> int:

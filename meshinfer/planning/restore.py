@@ -13,12 +13,15 @@ from meshinfer.planning.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import Count
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.placement import Placement, Seat
 
 STALL_SECONDS = 1.5
 """A transfer has stalled if no block arrives for this long, plus `SLOWER_BLOCK` times the predicted time of one. Raising it
-prolongs a failover whose source hangs; lowering it gives up transfers whose process is still starting."""
+prolongs a failover whose source hangs; lowering it gives up transfers on a link that stutters."""
 SLOWER_BLOCK = 3.0
+OPENING_SECONDS = 5.0
+"""So much of a wait does not count while the channel opens. A transfer process starts in 0.3 s, or in seconds on a busy machine,
+where a prefill is slower too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +36,8 @@ class CacheLag:
     """Computing them instead. None if no session waits for them."""
     is_settled: bool = False
     """The node has stopped fetching for this seat, so new sessions need not ask again."""
+    is_opening: bool = False
+    """A channel for them is being opened, so none can have arrived on it yet."""
 
     @property
     def is_worth_waiting(self) -> bool:
@@ -47,8 +52,15 @@ class CacheWait:
     """The earliest time at which a prefill of the rest would have ended."""
     _missing_bytes: int = 0
     _progressed_at: float = 0.0
+    _opening_seconds: float = 0.0
+    _opening_at: float | None = None
+    """The time of the previous call, if a channel was opening then."""
 
     def goes_on(self, lag: CacheLag, now: float) -> bool:
+        if self._opening_at is not None:
+            self._opening_seconds = min(self._opening_seconds + now - self._opening_at, OPENING_SECONDS)
+        self._opening_at = now if lag.is_opening else None
+        now -= self._opening_seconds
         if lag.missing_bytes != self._missing_bytes:
             self._missing_bytes, self._progressed_at = lag.missing_bytes, now
         if lag.prefill_seconds is not None:
@@ -98,6 +110,6 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
 
 
 def _format(placement: Placement, seat: Seat, topology: Topology) -> tuple[object, ...]:
-    """What decides `caches.blocks.CacheKind`, as far as cards show it. MLX has other float types on a GPU than on a CPU."""
+    """What decides `caches.blocks.CacheKind`, as far as cards show it. The device does not."""
     node, engine = topology.by_id[seat.node_id], placement.engine_of(seat)
-    return engine, node.kv_format_for(placement.kv_format), seat.ranks, engine == LLAMA_ENGINE or node.is_cpu
+    return engine, node.kv_format_for(placement.kv_format), seat.ranks

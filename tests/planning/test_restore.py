@@ -8,10 +8,11 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.planning.replicas import uses_blocks
 from meshinfer.planning.restore import CacheLag, CacheWait, cache_move_seconds, prefill_seconds
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
 
 MODEL = model_card((100 * MIB,) * 8, kv_elements_per_token=256)
 OLD = Placement(MODEL.model_id, MODEL.digest, 8, "pipeline", DIRECT, 8192, 1, (Seat(NodeId("a"), 0, 8),))
@@ -48,3 +49,16 @@ def test_a_stalled_transfer_ends_the_wait() -> None:
 def test_a_transfer_that_is_slower_than_predicted_ends_when_the_prefill_would_have() -> None:
     wait = CacheWait()
     assert [wait.goes_on(replace(LAG, missing_bytes=100 - now), now) for now in range(11)] == [True] * 10 + [False]
+
+
+def test_the_opening_of_a_channel_is_no_stall_for_a_while() -> None:
+    opening, wait = replace(LAG, is_opening=True, prefill_seconds=2.5), CacheWait()
+    assert [wait.goes_on(opening, now) for now in range(8)] == [True] * 7 + [False]
+
+
+def test_blocks_pass_between_a_cpu_and_a_gpu() -> None:
+    mixed = mesh(computes_float32=not mesh().nodes[0].is_cpu)
+    for old, new in ((OLD, NEW), (NEW, OLD)):
+        assert cache_move_seconds(old, new, mixed, MODEL, 8000) < prefill_seconds(new, mixed, MODEL, 0, 8000)
+    for seat in (OLD.seats[0], replace(OLD.seats[0], engine=LLAMA_ENGINE)):
+        assert uses_blocks(OLD, seat, *mixed.nodes)

@@ -15,6 +15,7 @@ import pytest
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
+from meshinfer.engine.llama import context as llama_context
 from meshinfer.engine.llama import cuts as llama_cuts
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.layer_range import load_range
@@ -266,3 +267,26 @@ def test_a_bad_chain_is_refused_and_leaves_nothing_behind(recipe: str, tmp_path:
     target.restore(1, chain)
     assert target.export(1, text) == chain
     assert other_format.stages[0].block_format != source.stages[0].block_format
+
+
+@pytest.mark.parametrize("kv_format", ["f16", slow("f32"), slow("q8")])
+def test_blocks_do_not_depend_on_the_offload_settings(
+    kv_format: KvFormat, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both contexts compute on the CPU. They differ in the parameters that select a device's buffers and attention."""
+    write_gguf_model(DENSE, tmp_path)
+    one, defaults = Stages(tmp_path, kv_format=kv_format), llama_context.lc.llama_context_default_params
+
+    def other_parameters() -> Any:
+        parameters = defaults()
+        parameters.offload_kqv = parameters.op_offload = False
+        parameters.flash_attn_type = llama_context.lc.LLAMA_FLASH_ATTN_TYPE_ENABLED
+        return parameters
+
+    monkeypatch.setattr(llama_context.lc, "llama_context_default_params", other_parameters)
+    other, text = Stages(tmp_path, kv_format=kv_format), text_of(1, 150)
+    assert one.stages[0].block_format == other.stages[0].block_format
+    for session, (source, target) in enumerate(itertools.permutations((one, other)), 1):
+        source.run(session, text)
+        target.restore(session, source.export(session, text))
+        np.testing.assert_array_equal(target.logits(session, [7]), source.logits(session, [7]))

@@ -193,6 +193,20 @@ def test_a_cpu_imports_the_float_type_of_a_gpu():
     assert mx.allclose(theirs.astype(mx.float32), ours.astype(mx.float32), atol=1e-6)
 
 
+@pytest.mark.parametrize("kv_format", ["f32", "f16", "q8"])
+@pytest.mark.parametrize("name", slow_except(["llama", "gemma3_text", "falcon_h1"], ["llama"]))
+def test_a_cpu_and_a_gpu_continue_from_each_others_blocks(name: str, kv_format: KvFormat):
+    for source, target in itertools.permutations((whole(name, kv_format, mx.bfloat16), whole(name, kv_format))):
+        assert source.block_format == target.block_format
+        theirs, own = source.new_cache(), target.new_cache()
+        compute(source, theirs, PROMPT)
+        compute(target, own, PROMPT)
+        caches = own, target.import_blocks(chain_of(source, theirs)), target.new_cache()
+        expected, restored, without = (compute(target, cache, [7]).astype(mx.float32) for cache in caches)
+        rounding = mx.abs(compute(source, theirs, [7]) - expected).mean()  # between the two types, without a transfer
+        assert mx.abs(restored - expected).mean() < 2 * rounding < mx.abs(without - expected).mean()
+
+
 def test_payloads_of_another_type_or_of_other_layers_are_refused():
     pipeline = FragilePipeline("llama")
     pipeline.run([wanted(1, PROMPT, 1, GREEDY)])
