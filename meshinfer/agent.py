@@ -545,7 +545,9 @@ async def _give_way(pieces: PieceProcess, right_of_way: RightOfWay, serving: Ser
         now = trio.current_time()
         if serving.seats.has_sessions:
             right_of_way.note_session(node_id, now)
-        pieces.give_way(right_of_way.is_answering(node_id, now))
+        pieces.give_way(is_answering := right_of_way.is_answering(node_id, now))
+        if is_answering and pieces.has_urgent_work:
+            await trio.to_thread.run_sync(pieces.poll_urgency, abandon_on_cancel=True)
 
 
 async def _refresh_card(

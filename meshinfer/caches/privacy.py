@@ -18,7 +18,7 @@ from meshinfer.base.wire_ids import WireModelId
 from meshinfer.caches.store import BlockStore, CacheLimits
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.cache_rules import CacheRules
-from meshinfer.topology.card import Count
+from meshinfer.topology.card import Count, ReplicaReport
 
 log = logging.getLogger(__name__)
 
@@ -50,6 +50,8 @@ class CacheReport:
     models: Annotated[tuple[CachedModel, ...], sized(0, MOST_MODELS)]
     freed_bytes: Count = 0
     """By its last clear."""
+    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] | None = None
+    """As on its card, which other nodes get up to 4 s later. None: the node has an earlier release."""
 
 
 def report_json(report: CacheReport | None, *, has_cleared: bool) -> dict[str, Any]:

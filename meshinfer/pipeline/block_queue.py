@@ -1,4 +1,7 @@
-"""The queue between the engine thread and the disk. A thread of low priority empties it, in order, while it has content."""
+"""The queue between the engine thread and the disk. A thread empties it, in order, while it has content.
+
+That thread has normal priority. At a lower one it would be preempted while it holds the GIL or the store's lock, and stall others.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ from functools import partial
 
 from meshinfer.caches.blocks import BlockName, KvBlock
 from meshinfer.pipeline.disk_cache import DiskCache
-from meshinfer.system.priority import lower_thread_priority
 
 QUEUE_BYTES = 64 * 2**20
 """For blocks with a state, and again for the others, so that neither displaces the other. The last block may exceed it. This
@@ -83,7 +85,6 @@ class BlockQueue:
                 threading.Thread(target=self._work, name="writes blocks", daemon=True).start()
 
     def _work(self) -> None:
-        lower_thread_priority()
         while True:
             self._jobs[0].run()
             with self._changed:

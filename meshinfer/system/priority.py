@@ -1,4 +1,7 @@
-"""Scheduling priority and time slices, so that background work yields the processor to inference at once."""
+"""Scheduling priority and time slices, so that background work yields the processor to inference at once.
+
+A low priority starves on a busy machine, so it suits only work that nothing depends on.
+"""
 
 from __future__ import annotations
 

@@ -13,9 +13,11 @@ event loop, never wait for weights.
 from __future__ import annotations
 
 import struct
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from meshinfer.base import threads
 from meshinfer.base.errors import PeerLost, ProtocolError, Refused
@@ -46,6 +48,8 @@ the next timer tick, up to 4 ms after a runner needs it."""
 QUEUED_BYTES = 128 * 1024
 """Bytes that may queue at the bottleneck, where tokens and gossip queue too: 1 ms at 1 Gbit/s. Lowering it
 makes transfers slower if this machine is busy."""
+_LONGEST_PAUSE_SECONDS = 1.0
+"""Of a paced transfer. Without a limit, a gap in the network would be followed by a pause that is three times as long."""
 _COUNT = struct.Struct(">I")
 
 _MEASURED_BYTES = 4 * 1024 * 1024
@@ -55,13 +59,38 @@ ReadPiece = Callable[[int], memoryview]
 """Returns the piece with this number. The memory may be reused by the next call. Raises MeshinferError if it cannot."""
 
 
+@dataclass(slots=True)
+class _Grant:
+    """One offer, until its channel ends."""
+
+    reader: Callable[[], ReadPiece]
+    lapses_at: float
+    sender: threading.Thread | None = None
+
+    def __call__(self) -> ReadPiece:
+        self.sender = threading.current_thread()
+        return self.reader()
+
+    @property
+    def is_open(self) -> bool:
+        return self.sender.is_alive() if self.sender else time.monotonic() < self.lapses_at
+
+
 class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
     """This node's end of all channels: it offers pieces to other nodes, and fetches from them."""
 
     def __init__(self, bind_host: str, certificate: Certificate | None = None) -> None:
         super().__init__(bind_host, certificate or make_certificate(), MAX_CHANNELS, 2 * MAX_CHANNELS)
+        self._urgent: list[_Grant] = []
 
-    def offer(self, certificate_der: bytes, hosts: tuple[str, ...], reader: Callable[[], ReadPiece]) -> ChannelOffer:
+    @property
+    def has_urgent_offers(self) -> bool:
+        """Whether a channel that was offered without `is_spare` is open, or can still be opened."""
+        return any(grant.is_open for grant in self._urgent)
+
+    def offer(
+        self, certificate_der: bytes, hosts: tuple[str, ...], reader: Callable[[], ReadPiece], is_spare: bool = False
+    ) -> ChannelOffer:
         """Let the holder of this certificate's key request pieces, once. Listens from the first call on.
 
         Raises:
@@ -73,7 +102,10 @@ class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
                 raise Refused(f"{MAX_CHANNELS} nodes fetch from this one already", do="try another one, or again later")
             if self._listener is None:
                 self._listener = Listener(self._bind_host, self._certificate, self._admit)
-        return self._offer(certificate_der, hosts, reader, LAPSE_SECONDS)
+            grant = _Grant(reader, time.monotonic() + LAPSE_SECONDS)
+            if not is_spare:
+                self._urgent = [*(each for each in self._urgent if each.is_open), grant]
+        return self._offer(certificate_der, hosts, grant, LAPSE_SECONDS)
 
     def dial(self, offer: ChannelOffer) -> PieceChannel:
         """Open an offered channel. Raises as `transport.tls.dial`."""
@@ -134,7 +166,7 @@ class PieceChannel:
             seconds = time.monotonic() - began
             self._measured_seconds += seconds
             if (share := network_share()) < 1:
-                threads.pause(seconds * (1 / share - 1))
+                threads.pause(pacing_seconds(seconds, share))
         self._measured_bytes += total
         if self._measured_bytes >= _MEASURED_BYTES:
             self._keep_queues_short(self._measured_bytes / self._measured_seconds)
@@ -154,6 +186,11 @@ class PieceChannel:
     def close(self) -> None:
         with suppress(OSError):
             self._secure.close()
+
+
+def pacing_seconds(busy_seconds: float, network_share: float) -> float:
+    """The pause after receiving for `busy_seconds`, so that a transfer takes this share of the time."""
+    return min(busy_seconds * (1 / network_share - 1), _LONGEST_PAUSE_SECONDS)
 
 
 def _slices(data: memoryview, yields: bool) -> Iterator[memoryview]:

@@ -435,6 +435,8 @@ class PiecesRequest:
     model_id: WireModelId
     digest: Annotated[str, sized(1, 128)]
     certificate_der: Annotated[bytes, sized(1, 4096)]
+    is_spare: bool = False
+    """Nobody waits for the pieces, so they may be sent at a low priority."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,28 +4,27 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.store import ModelStore
+from meshinfer_testing.real_agents.machines import busy_cores
 from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, get, local_mesh, wait_until
 
 
-@pytest.mark.slow
-def test_idle_node_gets_the_same_blocks_over_a_direct_channel(tmp_path: Path, model_store: Path) -> None:
+def test_busy_node_gets_the_same_blocks_over_a_direct_channel(tmp_path: Path, model_store: Path) -> None:
     info = ModelStore(model_store).info(ModelId(MODEL))
     assert info is not None
     layers = range(info.card.layer_count)
     with local_mesh(tmp_path, model_store, ("anna", "ben")) as mesh:
         mesh.place("anna", 1)
-        ask(mesh.url("anna"), "Here is a long question. " * 40 + FRANCE, tokens=4)
 
         def is_replicated() -> bool:
             replicas = get(mesh.url("ben"), "/cache")["replicas"]
             return bool(replicas) and all(each["behind_tokens"] == 0 and each["tokens"] > 256 for each in replicas)
 
-        wait_until(is_replicated, PLACE_SECONDS, "the replica is up to date")
+        with busy_cores():
+            ask(mesh.url("anna"), "Here is a long question. " * 40 + FRANCE, tokens=4)
+            wait_until(is_replicated, PLACE_SECONDS, "the replica is up to date")
         assert not any("copying slowly" in agent.log() for agent in mesh.agents.values())
     anna, ben = (BlockStore(cache_directory(tmp_path / name)) for name in ("anna", "ben"))
     entries = [entry for entry in anna.entries(info.card.digest, layers) if entry.name.end <= 256]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import random
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -12,6 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import KIB
 from meshinfer.caches.blocks import BlockName, BlockNames
 from meshinfer.caches.store import CacheLimits
@@ -21,6 +23,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches import exchange
 from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.caches.replica import POLL_SECONDS, RELIST_SECONDS, Replica
+from meshinfer.serving.caches.seat_pull import MOST_FAILURES, REST_SECONDS, SeatPull
 from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.topology.card import ReplicaReport
 from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, Cursor
@@ -252,3 +255,56 @@ async def test_backups_are_not_computed_on_the_event_loop(
         await cluster.ask(cluster.nodes[0], cluster.request([7], 1, workload=Workload(512, 1)))
         await cluster.until(lambda: bool(in_threads))
     assert in_threads == {True}
+
+
+async def test_lag_follows_both_stores_during_a_batch(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del autojump_clock
+    async with following() as (cluster, source, backup, replica):
+        fetch = exchange_of(backup).fetch
+
+        async def stall_after_one(node_id, batch, network_share: float) -> None:
+            await fetch(node_id, replace(batch, blocks=batch.blocks[:1]), network_share)
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(exchange_of(backup), "fetch", stall_after_one)
+        write(source.block_store, chain(1, 384))
+        await cluster.until(lambda: replica.lag == (384, 256), 3)
+        write(source.block_store, chain(1, 640))
+        await cluster.until(lambda: replica.lag == (640, 512), 3)
+
+
+@pytest.mark.parametrize("gap_seconds", [2, 20, 70])
+async def test_replica_resumes_after_a_network_gap(gap_seconds: float, autojump_clock: MockClock) -> None:
+    del autojump_clock
+    async with following() as (cluster, source, backup, replica):
+        cluster.network.cut([source.node_id], [backup.node_id])
+        write(source.block_store, chain(1, 300))
+        await trio.sleep(gap_seconds)
+        cluster.network.heal()
+        await cluster.settle(timeout_seconds=60)
+        await cluster.until(lambda: replica.lag == (300, 0), 6)
+        assert holds(backup.block_store, chain(1, 300))
+
+
+async def test_seat_keeps_a_source_that_fails_now_and_then(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del autojump_clock
+    async with Cluster(random.Random(1)).running(2) as cluster, trio.open_nursery() as nursery:
+        source, taker = cluster.nodes
+        fetch, fails = exchange_of(taker).fetch, itertools.cycle((True, False))
+
+        async def unreliable(node_id, batch, network_share: float):
+            if next(fails):
+                raise PeerLost("the channel broke")
+            return await fetch(node_id, replace(batch, blocks=batch.blocks[:1]), network_share)
+
+        monkeypatch.setattr(exchange_of(taker), "fetch", unreliable)
+        write(source.block_store, names := chain(1, 128 * 2 * MOST_FAILURES))
+        pull = SeatPull(taker.serving.this_node, exchange_of(taker), SCOPE, lambda: None, nursery)
+        for _ in range(len(names) + 1):
+            await pull.refresh().wait()
+            await trio.sleep(REST_SECONDS + 1)
+        assert holds(taker.block_store, names)

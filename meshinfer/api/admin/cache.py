@@ -11,6 +11,7 @@ All three answer in the same form, with the nodes that they concern.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Literal, NotRequired
 
 from pydantic import BaseModel, ConfigDict
@@ -60,7 +61,7 @@ class ReplicaRow(TypedDict):
     """The second copy of the KV cache of layers `[start, end)`, which `node_id` runs.
 
     `tokens` is the length of the latest conversation there, and `behind_tokens` the most that the replica lacks of a recent one.
-    Both are up to 4 s old, and null without a working replica.
+    Both are up to 2 s old, and null without a working replica.
     """
 
     instance_id: str
@@ -158,12 +159,16 @@ class CacheApi(Endpoints):
                 "mesh_enabled": not cards[self._backend.node_id].cache_rules.is_off,
                 "nodes": sorted(nodes, key=lambda node: (node["name"], node["node_id"])),
                 "unreached": sorted(unreached, key=lambda node: (node["name"], node["node_id"])),
-                "replicas": self._replicas(),
+                "replicas": self._replicas(reports),
             }
         )
 
-    def _replicas(self) -> list[ReplicaRow]:
+    def _replicas(self, reports: CacheReports) -> list[ReplicaRow]:
         topology = self._backend.topology()
+        cards = dict(topology.by_id)
+        for node_id, current in reports.items():
+            if isinstance(current, CacheReport) and current.replicas is not None and node_id in cards:
+                cards[node_id] = replace(cards[node_id], replicas=current.replicas)
         replicas: list[ReplicaRow] = []
         for instance in self._backend.instances():
             placement = instance.placement
@@ -171,7 +176,7 @@ class CacheApi(Endpoints):
                 placement.seats if instance.state == "ready" and not placement.embedder else ()
             ):
                 holder = replica_node(placement, index, topology.nodes)
-                report = topology.by_id[holder].replica_of(placement.placement_id, index) if holder else None
+                report = cards[holder].replica_of(placement.placement_id, index) if holder else None
                 replicas.append(
                     {
                         "instance_id": instance.instance_id,

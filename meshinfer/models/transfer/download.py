@@ -239,12 +239,20 @@ class PieceFiles:
 class PieceTransfers(PieceServer):
     """Offers pieces to other nodes and downloads them, in threads of this process."""
 
-    def offer_files(self, certificate_der: bytes, hosts: tuple[str, ...], files: PieceFiles) -> ChannelOffer:
+    def offer_files(
+        self, certificate_der: bytes, hosts: tuple[str, ...], files: PieceFiles, is_spare: bool = False
+    ) -> ChannelOffer:
         """Let the holder of this certificate's key request pieces of `files`. Blocks. Raises as `offer`."""
-        return self.offer(certificate_der, hosts, files.reader)
+        return self.offer(certificate_der, hosts, files.reader, is_spare)
 
     def download(
-        self, holders: Sequence[Holder], part: ModelPart, pieces: Sequence[Piece], network_share: float
+        self,
+        holders: Sequence[Holder],
+        part: ModelPart,
+        pieces: Sequence[Piece],
+        network_share: float,
+        is_spare: bool = False,
     ) -> RunningDownload:
-        """A download, which the caller starts."""
+        """A download, which the caller starts. With `is_spare`, nobody waits for it."""
+        del is_spare  # threads have no priority of their own
         return Download(self.dial, holders, part, pieces, network_share)

@@ -172,7 +172,9 @@ class PieceExchange:
                 return PiecesOffer(None)
             raise _not_stored(request)
         addresses = self._transport.addresses()
-        offer = self._server.offer_files(request.certificate_der, hosts_of(addresses), PieceFiles.of(stored))
+        offer = self._server.offer_files(
+            request.certificate_der, hosts_of(addresses), PieceFiles.of(stored), request.is_spare
+        )
         offer = replace(offer, shared_port=port_of(addresses))
         log.info("%s may fetch pieces of %s from this node", peer, request.model_id)
         index = encode(stored.index)
@@ -215,7 +217,7 @@ class PieceExchange:
         if known and known.info.files == info.files and not (await trio.to_thread.run_sync(_missing, known, choose))[1]:
             await trio.to_thread.run_sync(known.list_ranges)
             return known
-        offers = await self._offers(info, holders)
+        offers = await self._offers(info, holders, is_spare)
         part = await self._begin(info, offers, read_chunk, for_rank)
         checksum = await trio.to_thread.run_sync(_checksum, part)
         chosen, missing = await trio.to_thread.run_sync(_missing, part, choose)
@@ -240,7 +242,7 @@ class PieceExchange:
                 )
             if missing:
                 await trio.sleep(0.5 * 2**tries if tries else 0)
-                offers = await self._offers(info, holders)
+                offers = await self._offers(info, holders, is_spare)
         await _finish(part)
         return part
 
@@ -298,7 +300,7 @@ class PieceExchange:
             is_slow = is_spare or self._gives_way(part.info.card.model_id, senders)
             return SMALL_NETWORK_SHARE if is_slow else 1.0
 
-        outcome = await fetch_from_all(self._server, offers, part, pieces, report, network_share)
+        outcome = await fetch_from_all(self._server, offers, part, pieces, report, network_share, is_spare)
         if outcome.has_dialled:
             refuse_damage(outcome, part, offers, self._called)
         else:
@@ -322,7 +324,9 @@ class PieceExchange:
             part.disk_bytes(missing), f"{verb} layers of {card.model_id}", {*self._in_use(), card.digest}
         )
 
-    async def _offers(self, info: ModelInfo, holders: Callable[[], Collection[NodeId]]) -> list[Holder]:
+    async def _offers(
+        self, info: ModelInfo, holders: Callable[[], Collection[NodeId]], is_spare: bool = False
+    ) -> list[Holder]:
         """Channels to the nodes that have pieces of the model. Waits a while for nodes that are silent or indexing it.
 
         Raises:
@@ -333,7 +337,7 @@ class PieceExchange:
         silent = 0
         while True:
             nodes = [node for node in holders() if node != self._transport.node_id]
-            found, failures = await self._ask(info, nodes)
+            found, failures = await self._ask(info, nodes, is_spare)
             if found:
                 return found
             is_silent = any(isinstance(failure, PeerLost | DeadlineExceeded) for failure in failures)
@@ -352,9 +356,11 @@ class PieceExchange:
                 )
             await trio.sleep(2.0**silent / 4)
 
-    async def _ask(self, info: ModelInfo, nodes: Sequence[NodeId]) -> tuple[list[Holder], list[MeshinferError]]:
+    async def _ask(
+        self, info: ModelInfo, nodes: Sequence[NodeId], is_spare: bool
+    ) -> tuple[list[Holder], list[MeshinferError]]:
         """The offers of these nodes, and the errors of those that refuse or do not reply."""
-        request = encode(PiecesRequest(info.card.model_id, info.card.digest, self._server.certificate_der))
+        request = encode(PiecesRequest(info.card.model_id, info.card.digest, self._server.certificate_der, is_spare))
         found: list[Holder] = []
         failures: list[MeshinferError] = []
 
@@ -473,6 +479,7 @@ async def fetch_from_all(
     pieces: Sequence[Piece],
     report: Callable[[int], None],
     network_share: Callable[[], float] = lambda: 1.0,
+    is_spare: bool = False,
 ) -> DownloadOutcome:
     """Fetch pieces from all these nodes at once, as far as they have them.
 
@@ -482,7 +489,7 @@ async def fetch_from_all(
     Raises:
         NoRoom, BadInput: the pieces cannot be stored.
     """
-    download = server.download(holders, part, pieces, network_share())
+    download = server.download(holders, part, pieces, network_share(), is_spare)
     download.start()
     try:
         is_over = False

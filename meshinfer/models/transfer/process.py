@@ -1,8 +1,8 @@
 """Sends and downloads pieces of files and blocks of KV cache in a process of its own, so that gigabytes delay neither gossip nor inference.
 
-In the agent, the threads of a transfer would share the GIL with the event loop. The process also has a low
-priority while runners of this node serve requests: on a CPU, a step takes 1.5 times as long beside a transfer that has
-the same priority.
+In the agent, the threads of a transfer would share the GIL with the event loop. On a CPU, a step takes 1.5 times as long beside a
+transfer of the same priority. So the process has a low priority while this node serves requests, unless it has *urgent* work: blocks,
+or files that somebody waits for. A busy laptop has no idle time for those. Pacing alone keeps a replica's share small.
 
     agent ── a request; with `TakeConnection` also a connection ──▶ process
           ◀── its reply ─────────────────────────────────
@@ -41,7 +41,7 @@ from meshinfer.models.transfer.download import (
     PieceTransfers,
     RunningDownload,
 )
-from meshinfer.system.priority import lower_priority, prefer_low_latency, set_session_nice, take_short_slices
+from meshinfer.system.priority import prefer_low_latency, set_session_nice, take_short_slices
 from meshinfer.system.processes import (
     DEVNULL,
     SOCKET_ARGUMENT,
@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 SMALL_BYTES = 32 * MIB
 """Smaller downloads run in the agent: they end before a new process has started, which takes 0.3 s."""
 NICE = 19
-"""Priority during inference. Otherwise it is the usual one, or transfers would wait for any other program."""
+"""Priority of spare copies of files during inference."""
 ANSWER_SECONDS = 60.0
 """A process that does not reply for this long hangs, and is replaced. Replies take milliseconds, or seconds on a busy machine."""
 IDLE_SECONDS = 60.0
@@ -88,6 +88,7 @@ class OfferFiles:
     certificate_der: bytes
     hosts: tuple[str, ...]
     files: PieceFiles
+    is_spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,7 @@ class StartDownload:
     wanted: tuple[int, ...]
     holders: tuple[Holder, ...]
     network_share: float
+    is_spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +138,16 @@ class DownloadReport:
 
 
 @dataclass(frozen=True, slots=True)
+class PollUrgency:
+    """The reply is an `Urgency`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Urgency:
+    has_urgent_work: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Failure:
     """A MeshinferError."""
 
@@ -155,8 +167,9 @@ REQUESTS = Registry(
     OfferBlocks,
     FetchBlocks,
     LookAtBlocks,
+    PollUrgency,
 )
-ANSWERS = Registry(ChannelOffer, DownloadReport, BlocksReport, Done, Failure)
+ANSWERS = Registry(ChannelOffer, DownloadReport, BlocksReport, Done, Failure, Urgency)
 
 
 # --- in the agent ----------------------------------------------------------------------------------
@@ -173,7 +186,11 @@ class PieceProcess(PieceTransfers):
         """Guards everything below."""
         self._process: Child[bytes] | None = None
         self._connection: MessageSocket | None = None
-        self._wanted_nice = self._nice = 0
+        self._is_closed = False
+        self._prioritising = threading.Lock()
+        """Guards `_nice` instead, because a call to a process of low priority can take seconds."""
+        self._nice = 0
+        self._is_answering = self._has_urgent_work = self._has_begun = False
 
     @property
     def is_running(self) -> bool:
@@ -181,30 +198,53 @@ class PieceProcess(PieceTransfers):
         process = self._process
         return process is not None and process.poll() is None
 
+    @property
+    def has_urgent_work(self) -> bool:
+        """Whether it has got urgent work whose end `poll_urgency` has not seen yet. Does not block."""
+        return self._has_urgent_work and self.is_running
+
     def give_way(self, is_answering: bool) -> None:
-        """Lower the priority of the process while this node serves requests, and restore it afterwards.
+        """Lower the priority of the process while this node serves requests, unless it has urgent work. Does not block."""
+        self._is_answering = is_answering
+        self._set_priority()
 
-        Does not block.
-        """
-        self._wanted_nice = NICE if is_answering else 0
-        if self._calling.acquire(blocking=False):  # else the next call does it
-            try:
-                self._set_priority()
-            finally:
-                self._calling.release()
+    def poll_urgency(self) -> None:
+        """Notice the end of urgent work. Only the process knows when another node closes its channel."""
+        if not self._nice:  # else `give_way` must first raise the priority, which Linux has refused
+            with contextlib.suppress(MeshinferError):
+                self.ask(PollUrgency())
 
-    def offer_files(self, certificate_der: bytes, hosts: tuple[str, ...], files: PieceFiles) -> ChannelOffer:
-        return self.ask(OfferFiles(certificate_der, hosts, files))
+    def prepare(self) -> None:
+        """Start the process in the background, which takes seconds on a busy machine. Does not block."""
+
+        def start() -> None:
+            with self._calling, contextlib.suppress(EOFError, OSError):  # the next request tries again
+                if not self.is_running and not self._is_closed:
+                    self._end()
+                    self._exchange(PollUrgency(), None)
+
+        if not self.is_running:
+            threading.Thread(target=start, name="start of the transfer process", daemon=True).start()
+
+    def offer_files(
+        self, certificate_der: bytes, hosts: tuple[str, ...], files: PieceFiles, is_spare: bool = False
+    ) -> ChannelOffer:
+        return self.ask(OfferFiles(certificate_der, hosts, files, is_spare))
 
     def download(
-        self, holders: Sequence[Holder], part: ModelPart, pieces: Sequence[Piece], network_share: float
+        self,
+        holders: Sequence[Holder],
+        part: ModelPart,
+        pieces: Sequence[Piece],
+        network_share: float,
+        is_spare: bool = False,
     ) -> RunningDownload:
         if sum(piece.length for piece in pieces) < SMALL_BYTES:
             nodes = [replace(holder, hub_source="") for holder in holders]  # the hub's library would stop the agent
             return super().download(nodes, part, pieces, network_share)
         held, wanted = bits_of(part.held, len(part.index.pieces)), tuple(piece.number for piece in pieces)
         fetch = StartDownload(
-            next(self._numbers), str(part.root.absolute()), held, wanted, tuple(holders), network_share
+            next(self._numbers), str(part.root.absolute()), held, wanted, tuple(holders), network_share, is_spare
         )
         return _RemoteDownload(self, part, fetch)
 
@@ -215,6 +255,7 @@ class PieceProcess(PieceTransfers):
 
     def close(self) -> None:
         with self._calling:
+            self._is_closed = True
             self._end()
 
     def ask(self, request: Any, connection: socket.socket | None = None) -> Any:
@@ -224,8 +265,10 @@ class PieceProcess(PieceTransfers):
             PeerLost: the process ended.
             MeshinferError: what the request has raised there.
         """
+        self._note_urgency(request)  # before the lock: its holder may wait for a starved process
         with self._calling:
-            if isinstance(request, StopDownload) and self._connection is None:
+            self._note_urgency(request)  # that holder may have been a poll
+            if isinstance(request, StopDownload | PollUrgency) and self._connection is None:
                 return Done()  # it ended with its process, perhaps in `close`
             try:
                 reply = self._exchange(request, connection)
@@ -236,6 +279,8 @@ class PieceProcess(PieceTransfers):
                 except (EOFError, OSError) as error:
                     self._end()
                     raise PeerLost(f"the process that transfers model files ended ({error})") from error
+            if isinstance(reply, Urgency):
+                self._has_urgent_work = reply.has_urgent_work
         if isinstance(reply, Failure):
             raise ERRORS_BY_CODE.get(reply.code, MeshinferError)(reply.what, expected=reply.expected, do=reply.do)
         return reply
@@ -244,7 +289,7 @@ class PieceProcess(PieceTransfers):
         if self._connection is None:
             self._connection = self._start()
             self._exchange(self._begin, None)
-            self._set_priority()  # only now: at the lowest priority, its start takes 30 s beside a prefill
+            self._has_begun = True  # at the lowest priority, its start would take 30 s beside a prefill
         self._connection.send_bytes(REQUESTS.encode(request), connection)
         return ANSWERS.decode(self._connection.recv_bytes(), MAX_INDEX_BYTES)
 
@@ -256,16 +301,24 @@ class PieceProcess(PieceTransfers):
             cwd=tempfile.gettempdir(),
         )
         ours.settimeout(ANSWER_SECONDS)
-        self._nice = 0
         return MessageSocket(ours, MAX_INDEX_BYTES, self._process.pid)
+
+    def _note_urgency(self, request: Any) -> None:
+        is_awaited = isinstance(request, OfferFiles | StartDownload) and not request.is_spare
+        if is_awaited or isinstance(request, OfferBlocks | FetchBlocks):
+            self._has_urgent_work = True
+            self._set_priority()
 
     def _set_priority(self) -> None:
         """Give the process the wanted priority. It has a session of its own, so nothing else is affected."""
-        nice = self._wanted_nice
-        if self._process is not None and self._nice != nice and set_session_nice(self._process.pid, nice):
-            self._nice = nice
+        with self._prioritising:
+            nice = NICE if self._is_answering and self._has_begun and not self._has_urgent_work else 0
+            if self._nice != nice and self._process is not None and set_session_nice(self._process.pid, nice):
+                self._nice = nice
 
     def _end(self) -> None:
+        with self._prioritising:
+            self._nice, self._has_begun = 0, False
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -342,6 +395,8 @@ class _Worker:
         self._transfers = PieceTransfers(begin.bind_host, certificate)
         self._downloads: dict[int, tuple[Download, ModelPart, frozenset[int]]] = {}
         """With the pieces that the agent knows to be stored."""
+        self._spares: set[int] = set()
+        """The downloads that nobody waits for."""
         self._blocks = BlockTransfers(self._transfers)
 
     @property
@@ -351,7 +406,12 @@ class _Worker:
     def handle(self, request: Any, connection: socket.socket | None) -> Any:
         match request:
             case OfferFiles():
-                return self._transfers.offer_files(request.certificate_der, request.hosts, request.files)
+                return self._transfers.offer_files(
+                    request.certificate_der, request.hosts, request.files, request.is_spare
+                )
+            case PollUrgency():
+                is_awaited = bool(self._downloads.keys() - self._spares)
+                return Urgency(is_awaited or self._blocks.is_busy or self._transfers.has_urgent_offers)
             case TakeConnection() if connection is not None:
                 self._transfers.take(connection)
             case StartDownload():
@@ -382,6 +442,8 @@ class _Worker:
         wanted = [pieces[number] for number in fetch.wanted]
         download = Download(self._transfers.dial, fetch.holders, part, wanted, fetch.network_share)
         self._downloads[fetch.number] = download, part, part.held
+        if fetch.is_spare:
+            self._spares.add(fetch.number)
         download.start()
 
     def _report(self, number: int, network_share: float) -> DownloadReport:
@@ -405,7 +467,6 @@ def main(descriptor: int) -> None:
     end = parent_socket(descriptor)
     end.settimeout(IDLE_SECONDS)
     agent = MessageSocket(end, MAX_INDEX_BYTES)
-    lower_priority(10, unless_adjustable=True)
     prefer_low_latency()
     take_short_slices()
     worker: _Worker | None = None

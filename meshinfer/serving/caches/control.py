@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial, reduce
 
 import trio
@@ -140,7 +141,8 @@ class CacheControl:
         await self._adopt(request.rules)
         if request.clears is not None:
             await self._change(partial(self._privacy.clear, request.clears))
-        return await self._this_node.in_thread(self._privacy.report)
+        report: CacheReport = await self._this_node.in_thread(self._privacy.report)
+        return replace(report, replicas=self._this_node.own_card().replicas)
 
 
 def _now_ms() -> int:

@@ -42,6 +42,7 @@ from meshinfer.models.transfer.exchange import CALL_SECONDS, hosts_of, with_host
 from meshinfer.models.transfer.process import PieceProcess, StopDownload
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.transport.addresses import port_of
+from meshinfer.transport.piece_channel import pacing_seconds
 from meshinfer.wire.blocks import (
     BLOCK_CHUNK,
     CHUNK_BYTES,
@@ -71,7 +72,9 @@ MOST_WAITING = 4
 SMALL_BYTES = CHUNK_BYTES
 """A batch up to this size comes in control messages. That costs less than a TLS handshake, and starts no process."""
 REDIAL_SECONDS = 300.0
-"""After a failed dial, which takes 3 s, a node's blocks come in control messages for this long."""
+"""After failed dials, which take 3 s each, a node's blocks come in control messages for up to this long."""
+FIRST_REDIAL_SECONDS = 5.0
+"""That time after one failure, which may be a gap in the network. It doubles with each further one."""
 MOST_PACKED = 2
 """Blocks that stay in memory between the control messages that carry them."""
 SILENCE_POLL_SECONDS = 0.1
@@ -100,6 +103,9 @@ class BlockExchange:
         self._packed: dict[tuple[CacheKind, BlockPart], bytes] = {}
         self._packed_at = 0.0
         self._redial_at: dict[NodeId, float] = {}
+        self._redial_seconds: dict[NodeId, float] = {}
+        self._opening: dict[int, NodeId] = {}
+        """The sources of the downloads that have no channel yet."""
         self._numbers = count(-1, -1)  # downloads of files have the positive ones
         this_node.transport.serve(LIST_BLOCKS, self._on_list)
         this_node.transport.serve(OFFER_BLOCKS, self._on_offer)
@@ -171,6 +177,10 @@ class BlockExchange:
         own, other = self._node.own_card(), self._node.mesh.topology().by_id.get(node_id)
         return other is not None and own.stores_cache and other.stores_cache and own.cache_rules == other.cache_rules
 
+    def is_opening(self, node_id: NodeId) -> bool:
+        """Whether a channel from this node is being opened, which includes the start of both transfer processes."""
+        return node_id in self._opening.values()
+
     async def list_blocks(self, node_id: NodeId, request: ListBlocks, timeout_seconds: float) -> BlockList:
         """One page of another node's entries. Raises the MeshinferError of the call."""
         reply = await self._node.mesh.call(
@@ -190,13 +200,21 @@ class BlockExchange:
         process = self._node.transfer_process
         is_large = sum(block.most_bytes for block in batch.blocks) > SMALL_BYTES
         if process is not None and is_large and trio.current_time() >= self._redial_at.get(node_id, -math.inf):
-            report = await self._fetch_directly(process, node_id, batch, network_share)
+            number = next(self._numbers)
+            self._opening[number] = node_id
+            try:
+                report = await self._fetch_directly(process, number, node_id, batch, network_share)
+            finally:
+                self._opening.pop(number, None)
             if report.outcomes:
+                self._redial_seconds.pop(node_id, None)
                 return report.outcomes
             if report.has_dialled:
                 raise PeerLost(f"the channel for blocks from {self._node.called(node_id)} broke")
             log.warning("%s accepts no direct channel for its prefix cache: copying slowly", self._node.called(node_id))
-            self._redial_at[node_id] = trio.current_time() + REDIAL_SECONDS
+            seconds = self._redial_seconds.get(node_id, FIRST_REDIAL_SECONDS)
+            self._redial_at[node_id] = trio.current_time() + seconds
+            self._redial_seconds[node_id] = min(2 * seconds, REDIAL_SECONDS)
         outcomes: list[BlockOutcome] = []
         for wanted in batch.blocks:
             rest = await self._receive_in_calls(node_id, batch.kind, wanted, network_share)
@@ -206,15 +224,16 @@ class BlockExchange:
         return tuple(outcomes)
 
     async def _fetch_directly(
-        self, process: PieceProcess, node_id: NodeId, batch: Batch, network_share: float
+        self, process: PieceProcess, number: int, node_id: NodeId, batch: Batch, network_share: float
     ) -> BlocksReport:
         assert self._store.directory is not None
+        process.prepare()  # while the other node starts its own
         request = BlocksRequest(batch.kind, tuple(block.part for block in batch.blocks), process.certificate_der)
         offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
         offer = with_host_first(offer, self._node.mesh.best_host(node_id))
-        number, directory = next(self._numbers), str(self._store.directory.absolute())
+        directory = str(self._store.directory.absolute())
         look = partial(process.ask, LookAtBlocks(number))
-        is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01
+        is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01 / network_share
 
         def start() -> None:
             try:
@@ -230,9 +249,11 @@ class BlockExchange:
         try:
             await trio.to_thread.run_sync(start, abandon_on_cancel=True)
             while not report.is_over:
-                await trio.sleep(seconds if network_share == 1 else BUSY_LOOK_SECONDS)
+                await trio.sleep(seconds)
                 report = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
-                seconds = min(1.5 * seconds, 0.05)
+                seconds = min(1.5 * seconds, 0.05 / network_share)
+                if report.has_dialled:
+                    self._opening.pop(number, None)
         finally:
             if not report.is_over:  # in a thread, because a cancelled task must not wait
                 threading.Thread(target=stop, name="end of a download", daemon=True).start()
@@ -251,6 +272,6 @@ class BlockExchange:
                 raise ProtocolError(f"a block of {len(data)} bytes")
             (size,) = SIZE.unpack_from(data)
             wanted.check_size(size)
-            await trio.sleep((trio.current_time() - began) * (1 / network_share - 1))
+            await trio.sleep(pacing_seconds(trio.current_time() - began, network_share))
             if len(chunk) < CHUNK_BYTES or len(data) >= SIZE.size + size:
                 return memoryview(data)[SIZE.size :]

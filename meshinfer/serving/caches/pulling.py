@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import takewhile
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import NodeId
@@ -85,6 +86,12 @@ class BlockPull:
         for use in found.uses:
             store.touch(use.kind, use.names, used_at=use.used_at)
         return found
+
+    async def drop_arrived(self, wants: Sequence[Want]) -> None:
+        """Stop wanting the first of these blocks, as far as an unfinished batch has stored them."""
+        arrived = takewhile(lambda want: self._store.has(*want.key, want.block.part.layers), wants)
+        parts = await self._node.in_thread(lambda: {(want.kind, want.block.part) for want in arrived})
+        self.wants = [want for want in self.wants if (want.kind, want.block.part) not in parts]
 
     async def fetch_batch(self, node_id: NodeId, network_share: float, among: Iterable[Want] | None = None) -> bool:
         """Fetch the next blocks that a node has. False if this node's store refuses them; all others are then given up too.

@@ -22,7 +22,11 @@ POLL_SECONDS = 30.0
 RELIST_SECONDS = 300.0
 """A cursor shows new blocks only. So while the source is in use, all its entries are listed this often, for their times of use."""
 RETRY_SECONDS = 1.0
-"""The pause after a failure. It doubles with each further one, up to `FULL_SECONDS`."""
+"""The pause after a failure. It doubles with each further one, up to `LONGEST_RETRY_SECONDS`."""
+LONGEST_RETRY_SECONDS = 4.0
+"""Raising it delays a replica after a gap in the network."""
+LAG_SECONDS = 1.0
+"""How often the lag is updated during a batch, which can take a minute on Wi-Fi, and while the store is full."""
 FULL_SECONDS = 30.0
 """The pause after this node's store had no room. Each attempt transfers a block in vain."""
 
@@ -50,7 +54,7 @@ class Replica:
                 log.info("no replica of %s from %s: %s", self._scope.model_id, self._node.called(self._source), error)
                 self.lag = None
                 await trio.sleep(pause_seconds)
-                pause_seconds = min(2 * pause_seconds, FULL_SECONDS)
+                pause_seconds = min(2 * pause_seconds, LONGEST_RETRY_SECONDS)
 
     async def _advance(self) -> None:
         """List what is new, waiting for it if nothing is left to fetch, and then fetch one batch."""
@@ -69,12 +73,40 @@ class Replica:
         await pull.compare()
         self._note_lag(pull)
         if pull.wants:
-            has_room = await pull.fetch_batch(self._source, SMALL_NETWORK_SHARE)
-            self._note_lag(pull)
-            if not has_room:
-                await trio.sleep(FULL_SECONDS)
+            await self._fetch(pull)
         elif waits and self._cursor == before:  # a source with many long polls replies at once
             await trio.sleep_until(began + IDLE_LOOK_SECONDS)
+
+    async def _fetch(self, pull: BlockPull) -> None:
+        """Fetch one batch, and keep the lag current meanwhile. Raises as `BlockPull.fetch_batch`."""
+        done, failure = trio.Event(), None
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_lag, pull, done)
+            try:
+                has_room = await pull.fetch_batch(self._source, SMALL_NETWORK_SHARE)
+                self._note_lag(pull)
+                if not has_room:
+                    await trio.sleep(FULL_SECONDS)
+            except MeshinferError as error:  # raised below, without an exception group
+                failure = error
+            done.set()  # a cancelled comparison would lose its conversations
+        if failure:
+            raise failure
+
+    async def _follow_lag(self, pull: BlockPull, done: trio.Event) -> None:
+        fetched = pull.wants
+        while True:
+            with trio.move_on_after(LAG_SECONDS):
+                await done.wait()
+                return
+            try:
+                self._cursor = await pull.list_from(self._source, self._cursor, 0.0, CALL_SECONDS)
+            except MeshinferError:
+                self.lag = None
+                continue
+            await pull.compare()
+            await pull.drop_arrived(fetched)
+            self._note_lag(pull)
 
     def _note_lag(self, pull: BlockPull) -> None:
         self.lag = pull.tokens, pull.behind_tokens

@@ -203,7 +203,8 @@ class SeatBlocks:
         if ask.conversation:
             tokens = min(end, max(tokens, end - min(want.key.name.start for want in missing)))
         prefill = prefill_seconds(ask.placement, topology, card, max(0, end - tokens), max(end, tokens))
-        return CacheLag(sizes.total(), seconds, block_seconds, None if ask.awaited == "all" else prefill)
+        instead, is_opening = None if ask.awaited == "all" else prefill, any(map(self._exchange.is_opening, sizes))
+        return CacheLag(sizes.total(), seconds, block_seconds, instead, is_opening=is_opening)
 
     def _continues(self, wants: Sequence[Want], scope: CacheScope, stored_tokens: int) -> bool:
         """Whether the first wanted block continues what is stored, in all layers. Blocks after a gap restore nothing."""

@@ -20,7 +20,7 @@ from meshinfer.serving.caches.catalogue import BlockKey, Want
 from meshinfer.serving.caches.exchange import BlockExchange, unless_silent
 from meshinfer.serving.caches.pulling import BlockPull
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.wire.blocks import MAX_LISTED, CacheScope, Cursor
+from meshinfer.wire.blocks import CacheScope, Cursor
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ Raising it lets a node whose disk hangs delay the blocks of all others."""
 REST_SECONDS = 5.0
 """How long a source is left out after a failure."""
 MOST_FAILURES = 3
-"""After this many, a source is given up."""
+"""After this many in a row, a source is given up, until it has been away and returns."""
 AWAITED_SECONDS = 2.0
 """How long blocks count as awaited after the latest call for them."""
 
@@ -151,13 +151,19 @@ class SeatPull:
                     cursors[node_id] = await pull.list_from(node_id, cursors.get(node_id, Cursor()), 0.0, LIST_SECONDS)
                 except MeshinferError as error:
                     self._failed(node_id, error)
+                else:
+                    replied.add(node_id)
 
+            replied = set[NodeId]()
             async with trio.open_nursery() as nursery:
                 for node_id in sources:
                     nursery.start_soon(unless_silent, self._node, node_id, partial(list_from, node_id))
             await pull.compare()
             self._pull, self._cursors = pull, cursors
-            for node_id in sorted({want.node_id for want in self.wants} - self._fetching):
+            senders = {want.node_id for want in self.wants}
+            for node_id in replied - senders:  # the others must also send their blocks
+                del self._failures[node_id]
+            for node_id in sorted(senders - self._fetching):
                 self._fetching.add(node_id)
                 self._start(partial(self._fetch_from, node_id))
             done.set()
@@ -175,6 +181,7 @@ class SeatPull:
                     continue
                 else:
                     await self._fetch_in_background(pull, node_id, wants)
+                del self._failures[node_id]
                 self._notify()
         except MeshinferError as error:
             self._failed(node_id, error)
@@ -187,8 +194,7 @@ class SeatPull:
         with trio.CancelScope() as self._background[node_id]:
             await pull.fetch_batch(node_id, SMALL_NETWORK_SHARE, wants)
         if self._background.pop(node_id).cancelled_caught:
-            stored: set[Want] = await self._node.in_thread(lambda: set(filter(self.is_stored, wants[:MAX_LISTED])))
-            pull.wants = [want for want in pull.wants if want not in stored]
+            await pull.drop_arrived(wants)
 
     def is_stored(self, want: Want) -> bool:
         """Whether it has arrived, perhaps in a batch that has not ended. Blocks."""
@@ -196,6 +202,8 @@ class SeatPull:
 
     def _sources(self) -> list[NodeId]:
         sources = sources_of(self._node, self._exchange, self._scope)
+        for absent in self._failures.keys() - sources:
+            del self._failures[absent]
         return [node_id for node_id in sources if self._failures[node_id] < MOST_FAILURES]
 
     def _failed(self, node_id: NodeId, error: MeshinferError) -> None:

@@ -48,7 +48,8 @@ class CacheSync:
                     if followed not in running:
                         running[followed] = Replica(self._node, self.exchange, *followed), trio.CancelScope()
                         nursery.start_soon(follow, *running[followed], name="replica")
-                lags = ((seat, running[followed][0].lag) for seat, followed in seats.items())
+                silent = self._node.mesh.doubtful() | self._node.mesh.out_of_reach()
+                lags = ((seat, running[each][0].lag) for seat, each in seats.items() if each[0] not in silent)
                 reports = tuple(ReplicaReport(*seat, *lag) for seat, lag in lags if lag is not None)
                 if reports != announced:
                     announced = reports

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -74,18 +75,29 @@ async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, Mode
 
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs the priorities of sessions that Linux has")
-async def test_layers_come_whole_with_a_low_priority(nodes: tuple[Node, Node, ModelInfo]) -> None:
+@pytest.mark.parametrize("is_spare", [False, True])
+async def test_only_spare_copies_come_with_a_low_priority(
+    nodes: tuple[Node, Node, ModelInfo], is_spare: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     anna, ben, info = nodes
     await ben.fetch(info, 0, 1)
     priorities = [Path(f"/proc/{process.pid}/autogroup") for process in processes()]
-    with trio.fail_after(60):
-        while not all(path.read_text().endswith(f"nice {piece_process.NICE}\n") for path in priorities):
-            for node in (anna, ben):  # without root, Linux accepts ten changes a second
-                assert isinstance(node.server, PieceProcess)
-                assert node.server.is_running
-                node.server.give_way(is_answering=True)
-            await trio.sleep(0.05)
+    servers = [node.server for node in (anna, ben) if isinstance(node.server, PieceProcess)]
+
+    async def reach(nice: int, *, polls: bool) -> None:
+        with trio.fail_after(60):
+            while not all(path.read_text().endswith(f"nice {nice}\n") for path in priorities):
+                for server in servers:  # without root, Linux accepts ten changes a second
+                    if polls:
+                        server.poll_urgency()
+                    server.give_way(is_answering=True)
+                await trio.sleep(0.05)
+
+    await reach(piece_process.NICE, polls=True)
+    monkeypatch.setattr(ben.exchange, "fetch", partial(ben.exchange.fetch, is_spare=is_spare))
     part = await ben.fetch(info, 0, 2)
+    assert [server.has_urgent_work for server in servers] == [not is_spare] * 2
+    await reach(piece_process.NICE if is_spare else 0, polls=False)
     assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
 
 

@@ -85,7 +85,8 @@ async def test_blocks_come_over_one_channel_without_those_that_are_gone(pair: Pa
     assert pair.calls == {OFFER_BLOCKS: 1}
 
 
-async def test_blocks_come_in_control_messages_if_no_channel_opens(pair: Pair) -> None:
+async def test_blocks_come_in_control_messages_if_no_channel_opens(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshinfer.serving.caches.exchange.FIRST_REDIAL_SECONDS", 300.0)
     pair.spoils_offers = True
     for _ in range(2):
         assert await pair.exchange.fetch(SOURCE, pair.batch(), 1.0) == ("stored",) * 4
@@ -105,3 +106,13 @@ async def test_clear_refuses_blocks_that_were_listed_before(pair: Pair) -> None:
     pair.copy.clear()
     assert await pair.exchange.fetch(SOURCE, batch, 1.0) == ("refused",)
     assert pair.copy.usage() == []
+
+
+async def test_blocks_are_urgent_at_both_ends_until_their_channel_closes(pair: Pair) -> None:
+    await pair.exchange.fetch(SOURCE, pair.batch(), 0.25)
+    assert not pair.exchange.is_opening(SOURCE)
+    for process in pair.processes:
+        assert process.has_urgent_work
+        with trio.fail_after(60):
+            while process.has_urgent_work:
+                await trio.to_thread.run_sync(process.poll_urgency)
